@@ -181,7 +181,7 @@ def test_listening_holder_is_notified_at_its_deadline_when_the_agent_is_silent(p
     assert deadline_ms - TICK_MS <= at_ms <= deadline_ms + TICK_MS
 
 
-def test_lock_that_expired_here_is_released_after_its_lock_delay(program):
+def test_lock_that_expired_in_the_client_is_free_only_after_its_lock_delay(program):
     hold = program.acquire(listens=True, options=Options(lock_delay_ms=20_000))
     program.deafen_agent(TTL_MS + 1_000)
     program.pass_time(TTL_MS + 10_000)
@@ -210,7 +210,7 @@ def test_timer_does_not_keep_a_lock_beyond_max_hold(program, is_agent_old):
     assert program.is_free()
 
 
-def test_timer_refresh_does_not_count_as_sign_of_life(program):
+def test_background_refresh_does_not_count_as_a_sign_of_life_from_the_program(program):
     program.acquire(listens=True)
     (lock,) = program.agent.processes["program"].held.values()
     alive_ms = lock.alive_ms
@@ -234,7 +234,7 @@ def test_one_request_refreshes_many_locks(program):
 
 
 @pytest.mark.parametrize("listens", [False, True])
-def test_old_lock_survives_a_reload(program, listens):
+def test_lock_held_for_longer_than_its_ttl_survives_an_agent_reload(program, listens):
     hold = program.acquire(listens=listens)
     program.pass_time(3 * TTL_MS)
     program.deafen_agent(2_000)
@@ -244,7 +244,7 @@ def test_old_lock_survives_a_reload(program, listens):
 
 
 @pytest.mark.parametrize(("deaf_ms", "state"), [(TIMEOUT_MS - 500, HELD), (TIMEOUT_MS + 500, LOST)])
-def test_passed_deadline_is_a_loss_only_after_the_timeout(program, deaf_ms, state):
+def test_lock_past_its_deadline_is_lost_only_if_the_agent_does_not_respond_in_time(program, deaf_ms, state):
     hold = program.acquire()
     program.pass_time(2 * TTL_MS, is_stopped=True)
     program.deafen_agent(deaf_ms)
@@ -253,7 +253,7 @@ def test_passed_deadline_is_a_loss_only_after_the_timeout(program, deaf_ms, stat
 
 
 @pytest.mark.parametrize(("deaf_ms", "state"), [(0, HELD), (TTL_MS, LOST)])
-def test_stopped_listener_queries_agent_before_reporting_loss(program, deaf_ms, state):
+def test_listening_holder_that_was_paused_asks_the_agent_before_it_reports_a_loss(program, deaf_ms, state):
     hold = program.acquire(listens=True)
     program.pass_time(2 * TTL_MS, is_stopped=True)
     program.deafen_agent(deaf_ms)
@@ -273,7 +273,7 @@ def test_program_that_starts_to_listen_late_is_notified_at_once(program):
 
 
 @pytest.mark.parametrize("is_stopped", [False, True])
-def test_old_lock_is_reclaimed_from_the_next_agent_without_a_call(program, is_stopped):
+def test_long_held_lock_is_reclaimed_automatically_after_an_agent_restart(program, is_stopped):
     hold = program.acquire()
     program.pass_time(2 * TTL_MS, is_stopped=is_stopped)
     program.end_agent()
@@ -284,7 +284,7 @@ def test_old_lock_is_reclaimed_from_the_next_agent_without_a_call(program, is_st
 
 
 @pytest.mark.parametrize("outage_ms", [TTL_MS // 2, 2 * TTL_MS])
-def test_unconfirmed_lock_of_a_group_that_is_down_does_not_cost_other_locks(program, outage_ms):
+def test_outage_of_one_shard_group_does_not_prevent_reclaiming_locks_in_the_others(program, outage_ms):
     hold, unconfirmed = program.acquire(listens=True), program.acquire(name_in(2, "other"), listens=True)
     deadline_ms = unconfirmed.deadline_ms
     program.end_agent()
@@ -320,7 +320,7 @@ def test_release_of_a_lock_that_the_agent_does_not_know_is_a_loss(program):
     assert isinstance(waiter.error, LockLost)
 
 
-def test_acquire_that_waited_for_the_agent_longer_than_its_ttl_has_a_valid_deadline(program):
+def test_lock_is_valid_even_if_the_agent_took_longer_than_the_ttl_to_grant_it(program):
     program.acquire(name_in(1, "other"))
     program.deafen_agent(TTL_MS + 1_000)
     hold, waiter = AgentHold(program.core, NAME, TTL_MS, 60_000, None, None, True), Promise()
@@ -329,7 +329,7 @@ def test_acquire_that_waited_for_the_agent_longer_than_its_ttl_has_a_valid_deadl
     assert hold.deadline_ms > program.clock() + TTL_MS / 2
 
 
-def test_steal_without_a_response_does_not_fail_definitely(program):
+def test_unanswered_attempt_to_steal_a_lock_may_have_taken_effect(program):
     program.acquire()
     program.deafen_agent(2 * TIMEOUT_MS)
     with pytest.raises(Unavailable) as raised:

@@ -49,7 +49,7 @@ def test_requests_of_many_processes_share_one_batch(machine: Machine) -> None:
     assert machine.upstream.merged == before + 10
 
 
-def test_remaining_time_of_queued_grant_counts_from_request(machine: Machine) -> None:
+def test_remaining_time_of_a_lock_granted_after_a_wait_is_measured_from_the_request(machine: Machine) -> None:
     first, second = machine.process("p"), machine.process("q")
     lock = held(first)
     asked_ms = machine.world.now_ms
@@ -61,7 +61,7 @@ def test_remaining_time_of_queued_grant_counts_from_request(machine: Machine) ->
     assert machine.world.now_ms + 5_000 < until_ms < machine.world.now_ms + 10_000
 
 
-def test_agent_renews_lock_and_look_reports_remaining_time(machine: Machine) -> None:
+def test_agent_renews_a_lock_and_reports_its_remaining_time_when_asked(machine: Machine) -> None:
     wire = machine.process()
     lock = held(wire)
     machine.pass_time(60_000)
@@ -72,7 +72,7 @@ def test_agent_renews_lock_and_look_reports_remaining_time(machine: Machine) -> 
     assert wire.answer().remaining_ms > 59_000
 
 
-def test_unrenewed_lock_expires_unless_renewed_by_look(machine: Machine) -> None:
+def test_lock_without_automatic_renewal_expires_unless_the_process_renews_it(machine: Machine) -> None:
     wire = machine.process()
     lock = held(wire, renews=False)
     machine.pass_time(8_000)
@@ -99,7 +99,7 @@ def test_process_exit_releases_locks_and_cancels_waiters(machine: Machine) -> No
     assert [process.key for process in machine.agent.processes.values()] == ["q", "r"]
 
 
-def test_unrenewed_lock_outlives_its_process(machine: Machine) -> None:
+def test_lock_without_automatic_renewal_outlives_its_process(machine: Machine) -> None:
     first, second = machine.process("p"), machine.process("q")
     held(first, renews=False)
     second.acquire(A, wait_ms=60_000)
@@ -159,7 +159,7 @@ def test_process_without_connections_keeps_locks_for_limited_time(machine: Machi
 
 @pytest.mark.parametrize("hides_exec", [False, True])
 @pytest.mark.parametrize("reconnects", [False, True])
-def test_closed_connection_stops_renewal_only_if_it_may_hide_an_exec_and_the_client_reconnects(
+def test_disconnect_stops_renewal_only_if_an_exec_could_go_unnoticed_and_the_client_normally_reconnects(
     machine, hides_exec, reconnects
 ):
     wire = machine.process()
@@ -177,7 +177,7 @@ def test_closed_connection_stops_renewal_only_if_it_may_hide_an_exec_and_the_cli
     assert machine.world.counts()["held"] == int(not (hides_exec and reconnects))
 
 
-def test_successor_of_a_replaced_program_frees_only_the_renewed_locks_that_it_requests(machine):
+def test_new_program_after_an_exec_takes_over_only_the_automatically_renewed_locks_that_it_requests(machine):
     old, new = machine.process("old"), machine.process("new")
     held(old, A), held(old, B, renews=False), held(old, C)
     new.process.predecessors = [old.process]
@@ -191,7 +191,7 @@ def test_successor_of_a_replaced_program_frees_only_the_renewed_locks_that_it_re
 
 
 @pytest.mark.parametrize("hides_exec", [False, True])
-def test_later_client_of_a_process_waits_for_the_lease_unless_an_exec_is_proven(machine, hides_exec):
+def test_second_client_in_a_process_cannot_take_over_a_lock_unless_an_exec_is_proven(machine, hides_exec):
     old, new = machine.process("old"), machine.process("new")
     held(old)
     old.process.hides_exec, new.process.predecessors = hides_exec, [old.process]
@@ -202,7 +202,7 @@ def test_later_client_of_a_process_waits_for_the_lease_unless_an_exec_is_proven(
     assert machine.world.counts()["held"] == int(not hides_exec)
 
 
-def test_lock_with_unread_grant_is_renewed_only_for_limited_time(machine: Machine) -> None:
+def test_lock_is_renewed_only_for_a_limited_time_if_the_process_never_reads_the_grant(machine: Machine) -> None:
     """The caller was interrupted before it read the response, and could not send a CANCEL."""
     wire, other = machine.process(), machine.process()
     known, unknown = held(wire, ttl_ms=100_000), held(wire, B, ttl_ms=100_000)
@@ -268,7 +268,7 @@ def test_stolen_lock_is_reported_and_passes_on_after_release(machine: Machine) -
     assert thief.answer().token > lock.token
 
 
-def test_renewing_stolen_lock_reports_reason(machine: Machine) -> None:
+def test_renewing_a_stolen_lock_reports_why_it_was_lost(machine: Machine) -> None:
     """The reason is reported even though the loss event was dropped."""
     wire = machine.process()
     lock = held(wire)
@@ -283,7 +283,7 @@ def test_renewing_stolen_lock_reports_reason(machine: Machine) -> None:
         wire.answer()
 
 
-def test_lost_lock_is_released_after_deadline_reported_to_process(machine: Machine) -> None:
+def test_lost_lock_is_released_after_the_deadline_that_the_process_was_given(machine: Machine) -> None:
     """The lease was renewed after the process got its last deadline."""
     wire, thief = machine.process(), machine.process("q")
     held(wire, ttl_ms=30_000)
@@ -302,7 +302,7 @@ def test_process_cannot_use_lock_of_another_process(machine: Machine) -> None:
             other.answer()
 
 
-def test_locks_in_different_groups_may_share_token(machine: Machine) -> None:
+def test_locks_in_different_shard_groups_may_have_the_same_token(machine: Machine) -> None:
     """Each group has its own token counter."""
     wire = machine.process()
     elsewhere = name_in(2)

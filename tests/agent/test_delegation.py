@@ -35,7 +35,7 @@ def test_reused_lock_is_granted_locally_to_any_process(machine: Machine) -> None
     assert (machine.upstream.granted, machine.upstream.granted_here) == (5, 3)
 
 
-def test_process_gets_response_before_lock_is_released_upstream(
+def test_process_gets_its_response_before_the_agent_releases_the_lock_in_the_service(
     machine: Machine, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The agent then waits for the process's next request, so that it shares a batch with the release."""
@@ -71,7 +71,7 @@ def test_acquire_with_different_options_goes_to_service(machine: Machine) -> Non
         machine.settle()
 
 
-def test_disconnected_agent_stops_granting_before_recall_could_time_out(machine: Machine) -> None:
+def test_disconnected_agent_stops_granting_a_lock_before_the_service_could_take_it_back(machine: Machine) -> None:
     came_back(machine)
     machine.peer.flush_soon = lambda: None  # From now on no request is sent.
     wire, began_ms, granted_ms = machine.process(), machine.peer.core.clock(), []
@@ -85,7 +85,7 @@ def test_disconnected_agent_stops_granting_before_recall_could_time_out(machine:
     assert SETTLE_MS_MAX - 500 < granted_ms[-1] < SETTLE_MS_MAX * 0.99
 
 
-def test_name_in_steady_use_is_always_granted_by_the_agent(machine: Machine) -> None:
+def test_lock_in_steady_use_is_always_granted_by_the_agent(machine: Machine) -> None:
     came_back(machine)
     wire = machine.process()
     for _ in range(10):
@@ -185,7 +185,7 @@ def test_delegated_lock_passes_to_next_process_after_exit(machine: Machine) -> N
     assert second.answer().token == first.answer().token + 1
 
 
-def test_no_local_grants_with_rejected_api_key(machine: Machine) -> None:
+def test_agent_grants_no_lock_locally_after_the_api_key_is_rejected(machine: Machine) -> None:
     came_back(machine)
     machine.upstream.idle.close()
     wire = machine.process()
@@ -203,7 +203,7 @@ def test_agent_setting_caps_max_hold() -> None:
     assert machine.world.counts()["held"] == 0
 
 
-def test_unrenewed_local_grant_lasts_full_ttl(machine: Machine) -> None:
+def test_lock_granted_locally_without_renewal_lasts_for_its_full_ttl(machine: Machine) -> None:
     came_back(machine)
     wire = machine.process()
     wire.acquire(A, ttl_ms=30_000, renews=False)
@@ -214,7 +214,7 @@ def test_unrenewed_local_grant_lasts_full_ttl(machine: Machine) -> None:
     assert again.remaining_ms > 29_000
 
 
-def test_renewal_during_recall_extends_lease(machine: Machine) -> None:
+def test_lease_can_be_renewed_while_the_service_recalls_the_lock(machine: Machine) -> None:
     came_back(machine)
     other = Machine(machine.world, "other")
     other.peer.register()
@@ -230,7 +230,7 @@ def test_renewal_during_recall_extends_lease(machine: Machine) -> None:
     assert wire.answer().remaining_ms > 29_000
 
 
-def test_lock_extended_to_long_ttl_does_not_block_name_after_agent_crash(machine: Machine) -> None:
+def test_lock_extended_to_a_long_ttl_does_not_stay_blocked_after_the_agent_crashes(machine: Machine) -> None:
     came_back(machine)
     wire = machine.process()
     wire.acquire(A, ttl_ms=30_000)

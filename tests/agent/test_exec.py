@@ -53,7 +53,7 @@ def holder(agent, name, ttl_s, then):
             os.killpg(process.pid, signal.SIGKILL)
 
 
-def test_memory_is_gone_after_an_exec_and_not_before():
+def test_memory_of_a_process_is_reported_gone_only_after_an_exec():
     with subprocess.Popen(["sh", "-c", "echo; read line; exec sleep 600"], stdin=-1, stdout=-1) as process:
         process.stdout.readline()
         pidfd = os.pidfd_open(process.pid) if hasattr(os, "pidfd_open") else None
@@ -87,7 +87,7 @@ def test_lock_expires_after_the_exec_of_a_program_that_does_not_connect(agent, n
 
 
 @pytest.mark.long
-def test_connection_from_just_before_the_exec_does_not_keep_the_lock(agent, name):
+def test_connection_opened_just_before_an_exec_does_not_keep_the_lock_alive(agent, name):
     """A child sends the HELLO of that connection, so that the agent reads it after the exec."""
     then = (
         "import socket; from holdfast.protocol.messages import Msg; from holdfast.protocol.stream import pack; "
@@ -103,7 +103,7 @@ def test_connection_from_just_before_the_exec_does_not_keep_the_lock(agent, name
 
 
 @pytest.mark.long
-def test_new_program_has_the_rest_of_the_lease_until_it_ends(agent, name):
+def test_lock_stays_held_after_an_exec_until_the_new_program_exits(agent, name):
     client = agent.client()
     with holder(agent, name, 600, "os.execvp('sh', ['sh', '-c', 'echo; sleep 600'])") as process:
         process.stdin.close()
@@ -130,7 +130,7 @@ def test_exec_during_a_reload_is_noticed(agent_that_reloads, name):
 
 @pytest.mark.long
 @pytest.mark.parametrize("before", ["pass", FORK_WHILE_LISTENING], ids=["alone", "forked child"])
-def test_lock_expires_after_an_exec_that_the_agent_may_not_see(service, tmp_path, name, before):
+def test_lock_expires_after_an_exec_that_the_agent_has_no_permission_to_detect(service, tmp_path, name, before):
     """The agent cannot open ``pagemap``, as for a process of another user."""
     (tmp_path / "sitecustomize.py").write_text(
         "import sys\n"

@@ -106,7 +106,9 @@ def test_process_can_release_on_a_new_connection_while_its_key_file_is_invalid(a
         agent.client("another process", key="").acquire(name)
 
 
-def test_lock_of_an_older_key_can_be_released_after_the_newer_key_was_revoked(service, agent, key_file, other, name):
+def test_lock_acquired_with_an_older_api_key_can_be_released_after_the_newer_key_is_revoked(
+    service, agent, key_file, other, name
+):
     first, key = agent.client("process", key=""), new_key(service)
     token, _ = first.acquire(name)
     key_file.write_text(key)

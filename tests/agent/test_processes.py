@@ -119,7 +119,7 @@ def test_closing_socket_does_not_release_lock(agent: RunningAgent, name: str) ->
 
 
 @pytest.mark.parametrize("unread", [False, True])
-async def test_kernel_reports_unread_response_on_close(unread: bool) -> None:
+async def test_kernel_reports_that_a_process_closed_its_socket_without_reading_the_response(unread: bool) -> None:
     ended: asyncio.Future[Exception | None] = asyncio.get_running_loop().create_future()
     ours, theirs = socket.socketpair()
     ours.setblocking(False)
@@ -203,7 +203,9 @@ def test_process_exit_during_reload_is_detected(agent_that_reloads: RunningAgent
         assert client.acquire(name, wait_ms=LONG_MS)[0]
 
 
-def test_reload_into_broken_release_keeps_agent_running(service: LocalCluster, tmp_path: Path, name: str) -> None:
+def test_agent_keeps_running_if_asked_to_reload_into_a_broken_version(
+    service: LocalCluster, tmp_path: Path, name: str
+) -> None:
     path = os.pathsep.join([str(tmp_path), os.environ.get("PYTHONPATH", "")])
     with RunningAgent(service, tmp_path / "agent.sock", program=HOLDFAST, PYTHONPATH=path) as agent:
         client = agent.client()
@@ -287,7 +289,7 @@ def test_process_without_api_key_uses_key_file(service: LocalCluster, tmp_path: 
         assert agent.client(key="").acquire(name)[0]
 
 
-def test_missing_api_key_error_explains_fix(agent: RunningAgent) -> None:
+def test_error_for_a_missing_api_key_explains_the_fix(agent: RunningAgent) -> None:
     with pytest.raises(Unauthenticated, match=f"--key-file {os.getuid()}:FILE"):
         agent.client(key="")
 
@@ -333,7 +335,7 @@ def test_agent_listens_on_socket_from_holdfast_url(service: LocalCluster, tmp_pa
         process.terminate()
 
 
-def test_systemd_passes_the_socket(service: LocalCluster, tmp_path: Path, name: str) -> None:
+def test_agent_accepts_a_listening_socket_from_systemd(service: LocalCluster, tmp_path: Path, name: str) -> None:
     """A client that connects while no agent is running waits for the next one."""
     path = tmp_path / "passed.sock"
     with socket.socket(socket.AF_UNIX) as listening:

@@ -47,7 +47,7 @@ def test_remote_acquire_invalidates_cache_entry(machine: Machine) -> None:
     assert seen(machine) == [lock.token]
 
 
-def test_local_acquire_needs_no_recall_of_cache_entry(machine: Machine) -> None:
+def test_acquire_through_the_agent_does_not_have_to_recall_the_agents_own_cache_entry(machine: Machine) -> None:
     assert not seen(machine)
     machine.world.lose_event = lambda event: True
     lock = held(machine.process(), ttl_ms=600_000)
@@ -64,7 +64,7 @@ def test_cache_entry_is_ignored_after_agent_was_paused(machine: Machine) -> None
     assert seen(machine) == [other.answer().token]
 
 
-def test_read_releases_idle_lock_and_sees_local_grant(machine: Machine) -> None:
+def test_read_makes_the_agent_release_an_idle_lock_and_reports_a_lock_granted_locally(machine: Machine) -> None:
     came_back(machine)
     machine.world.log.clear()
     assert not seen(machine)
@@ -74,7 +74,7 @@ def test_read_releases_idle_lock_and_sees_local_grant(machine: Machine) -> None:
     assert seen(machine) == [token + 1]
 
 
-def test_reload_completes_reads_and_stale_entries_do_not_fail_try_lock(machine: Machine) -> None:
+def test_reload_completes_pending_reads_and_leaves_no_cache_entry_that_fails_a_try_lock(machine: Machine) -> None:
     wire = machine.process()
     wire.ask(AgentMsg.GET, A)
     refuse_once(machine, Code.MOVED)

@@ -67,7 +67,7 @@ def test_only_one_process_can_reclaim_lock(machine: Machine) -> None:
     assert not other.answer()[0].remaining_ms
 
 
-def test_reclaim_from_same_agent_does_not_adopt_lock(machine: Machine) -> None:
+def test_agent_does_not_revive_a_lock_that_it_released_when_a_process_reclaims_it(machine: Machine) -> None:
     """The process names a lock that the agent has already released, which must not be revived."""
     wire = machine.process()
     lock = held(wire)
@@ -91,7 +91,7 @@ def test_reclaim_can_be_retried_when_service_does_not_respond(machine: Machine) 
     assert wire.answer()[0].remaining_ms > 50_000
 
 
-def test_steal_of_reclaimed_lock_is_reported(machine: Machine) -> None:
+def test_process_is_notified_when_its_reclaimed_lock_is_stolen(machine: Machine) -> None:
     lock = held(machine.process())
     second = after_a_crash(machine)
     wire, thief = second.process(), second.process("q")
@@ -187,7 +187,7 @@ def test_reclaimed_lock_is_not_freed_while_its_process_relies_on_it(machine: Mac
     assert other.answer().token > lock.token
 
 
-def test_delegated_lock_is_reclaimed_with_token_in_use(machine: Machine) -> None:
+def test_delegated_lock_is_reclaimed_with_the_token_that_its_process_is_using(machine: Machine) -> None:
     """A process that released the lock earlier must not get it, even if the previous agent received that release."""
     token = came_back(machine)
     first, second = machine.process("p"), machine.process("q")
@@ -212,7 +212,7 @@ def test_delegated_lock_is_reclaimed_with_token_in_use(machine: Machine) -> None
 
 
 @pytest.mark.parametrize("code", [Code.MOVED, Code.FORBIDDEN])
-def test_reload_waits_for_release_retry(machine: Machine, code: Code) -> None:
+def test_reload_waits_until_a_failed_release_has_been_retried(machine: Machine, code: Code) -> None:
     wire = machine.process()
     wire.ask(AgentMsg.RELEASE, Release(A, held(wire, ttl_ms=600_000).token))
     refuse_once(machine, code)
@@ -221,7 +221,7 @@ def test_reload_waits_for_release_retry(machine: Machine, code: Code) -> None:
     assert len(wire.got) == 2
 
 
-def test_reload_does_not_wait_for_retries_with_rejected_key(machine: Machine) -> None:
+def test_reload_does_not_wait_for_retries_whose_api_key_is_rejected(machine: Machine) -> None:
     came_back(machine)
     machine.upstream.idle.close()
     refuse_once(machine, Code.FORBIDDEN)

@@ -77,7 +77,7 @@ def test_regular_file_at_the_path_is_refused_and_kept(path):
     assert ([*path.parent.iterdir()], path.read_text()) == ([path], "data")
 
 
-def test_path_beyond_the_limit_is_refused(keep, path):
+def test_socket_path_that_is_too_long_is_refused(keep, path):
     longest = path.with_name("s" * (PATH_BYTES_MAX - len(str(path.parent)) - 1))
     with pytest.raises(InvalidArgument, match="at most 107 bytes, got 108"):
         Listening.start(longest.with_name(longest.name + "s"), 0o600)
@@ -96,7 +96,7 @@ def test_removed_socket_and_lock_files_are_recreated(keep, path, removed):
     assert not path.exists()
 
 
-def test_second_agent_leaves_a_live_socket_whose_lock_file_was_removed(keep, path):
+def test_second_agent_does_not_replace_a_live_socket_whose_lock_file_was_removed(keep, path):
     first = keep(Listening.start(path, 0o600))
     before = path.stat()
     path.with_name("agent.sock.lock").unlink()
@@ -106,7 +106,7 @@ def test_second_agent_leaves_a_live_socket_whose_lock_file_was_removed(keep, pat
     assert os.path.samestat(path.stat(), before)
 
 
-def test_successor_keeps_its_socket(keep, path):
+def test_old_agent_does_not_remove_the_socket_of_its_successor(keep, path):
     first = keep(Listening.start(path, 0o600))
     shutil.rmtree(path.parent)
     keep(Listening.start(path, 0o600))
@@ -128,7 +128,7 @@ def test_agent_gives_up_if_a_regular_file_stays_at_its_path(keep, path):
     assert path.read_text() == "data"
 
 
-def test_removed_socket_of_systemd_is_replaced_with_the_same_mode(keep, path):
+def test_socket_from_systemd_is_recreated_with_the_same_mode_if_it_is_removed(keep, path):
     activated = listening_socket(path)
     path.chmod(0o666)
     lock = os.open(path.with_name("agent.sock.lock"), os.O_RDWR | os.O_CREAT)
@@ -142,7 +142,7 @@ def test_removed_socket_of_systemd_is_replaced_with_the_same_mode(keep, path):
 
 
 @pytest.mark.long
-def test_running_agent_listens_again_and_keeps_its_locks_also_across_reloads(service, tmp_path):
+def test_agent_recreates_its_removed_socket_and_keeps_its_locks_across_reloads(service, tmp_path):
     with RunningAgent(service, tmp_path / "agent.sock", program=HOLDFAST) as agent:
         client = agent.client()
         token, _ = client.acquire("socket/removed")
@@ -156,7 +156,7 @@ def test_running_agent_listens_again_and_keeps_its_locks_also_across_reloads(ser
 
 
 @pytest.mark.long
-def test_running_agent_ends_when_a_successor_has_its_path(keep, agent):
+def test_running_agent_exits_when_another_agent_takes_over_its_socket_path(keep, agent):
     agent.process.send_signal(signal.SIGSTOP)
     os.waitid(os.P_PID, agent.process.pid, os.WSTOPPED)
     agent.path.unlink()

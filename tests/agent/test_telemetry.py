@@ -104,7 +104,9 @@ async def test_agent_span_is_between_process_and_router_spans(
     assert parents == [*(span.span_id.hex() for span in spans_in(collector)), tunnelled]
 
 
-async def test_agent_without_tracing_forwards_valid_parts_of_context(service: LocalCluster, tmp_path: Path) -> None:
+async def test_agent_without_tracing_forwards_the_valid_parts_of_a_trace_context(
+    service: LocalCluster, tmp_path: Path
+) -> None:
     router = Tracing()
     contexts = {
         "good": Traced(0, PARENT, "a=b"),

@@ -140,7 +140,7 @@ def test_lock_can_be_released_by_id(client: holdfast.sync.Client, operator: hold
         assert not operator.get("jobs/5").held
 
 
-def test_broken_lock_is_free_when_holder_releases_it_by_id(client, operator):
+def test_forcibly_released_lock_is_free_once_its_holder_releases_it_by_id(client, operator):
     lock = client.lock("jobs/broken").acquire()
     lock_id = lock.id
     operator.force_release("jobs/broken")
@@ -160,7 +160,7 @@ def test_release_by_stale_id_does_not_affect_new_holder(client, operator):
             client.release(lock_id)
 
 
-def test_lock_delay_outlasts_idle_timeout_of_key_connection(service, operator, tmp_path):
+def test_lock_delay_stays_in_effect_after_the_agent_closes_its_idle_connection(service, operator, tmp_path):
     program = tmp_path / "impatient"
     program.write_text(
         f"#!{sys.executable}\nimport holdfast.agent.server, holdfast.cli\n"
@@ -174,7 +174,7 @@ def test_lock_delay_outlasts_idle_timeout_of_key_connection(service, operator, t
         assert not operator.lock("jobs/delayed").acquire(timeout=1)
 
 
-def test_acquire_queued_by_killed_agent_does_not_fail_definitely(agent, service, operator):
+def test_acquire_has_an_unknown_outcome_if_the_agent_is_killed_after_queuing_it(agent, service, operator):
     with (
         holdfast.sync.connect(f"{url_of(agent)},{service.url}", service.api_key) as client,
         operator.lock("jobs/left"),
@@ -333,7 +333,7 @@ def test_try_lock_fails_when_agent_keeps_closing_connection(tmp_path: Path) -> N
         thread.join(LOST_S)
 
 
-def test_routers_serve_while_there_is_no_agent(agent: RunningAgent, service: LocalCluster) -> None:
+def test_client_uses_the_routers_while_there_is_no_agent(agent: RunningAgent, service: LocalCluster) -> None:
     with holdfast.sync.connect(f"{url_of(agent)},{service.url}", service.api_key) as client:
         before = client.lock("jobs/9")
         before.acquire()
@@ -370,7 +370,7 @@ def test_waiter_falls_back_to_router_when_agent_exits(
         assert had == [True]
 
 
-def test_router_locks_stay_with_router_when_agent_returns(
+def test_locks_acquired_through_a_router_stay_there_when_the_agent_returns(
     agent: RunningAgent, service: LocalCluster, operator: holdfast.sync.Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("holdfast._sync.agent_process.RETURN_MS", 100.0)
@@ -680,7 +680,7 @@ holdfast.sync.connect().release(lock_id)
 """
 
 
-def test_unrenewed_lock_that_was_released_by_id_unnoticed_is_free_after_the_exit(shared, operator):
+def test_exit_frees_an_unrenewed_lock_whose_holder_did_not_notice_a_release_by_id(shared, operator):
     subprocess.run([sys.executable, "-c", RELEASED_BEFORE_THE_EXIT], env=shared.environment, check=True)
     with operator.lock("handed on", wait=LOST_S):
         pass
@@ -698,7 +698,7 @@ locks = [asyncio.run(acquire(renew)) for renew in (True, False)]
 """
 
 
-def test_exit_counts_as_the_owners_release_and_not_as_a_loss(shared):
+def test_process_exit_counts_as_a_normal_release_and_not_as_a_lost_lock(shared):
     done = subprocess.run(
         [sys.executable, "-c", EXITS_WITH_LISTENERS], env=shared.environment, capture_output=True, text=True, check=True
     )

@@ -9,7 +9,7 @@ from holdfast._transport.discovery import Credentials, announce, clusters_here
 from holdfast.cli.up import _announced
 
 
-def test_up_removes_own_announcement_but_not_its_successors(monkeypatch, tmp_path):
+def test_up_command_removes_its_own_announcement_file_but_not_that_of_a_later_cluster(monkeypatch, tmp_path):
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
     cluster = SimpleNamespace(url="holdfast://127.0.0.1:1", api_key="first", operator_key="", authority=None)
     with _announced(cluster):
@@ -22,7 +22,7 @@ def test_up_removes_own_announcement_but_not_its_successors(monkeypatch, tmp_pat
     assert clusters_here() == [successor]
 
 
-def test_removing_stale_announcement_keeps_successors_announcement(monkeypatch, tmp_path):
+def test_removing_a_stale_announcement_file_keeps_that_of_a_later_cluster(monkeypatch, tmp_path):
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
     announce(Credentials("holdfast://127.0.0.1:1", "first", 2**22 + 1), "127.0.0.1:1")
     successor = Credentials("holdfast://127.0.0.1:1", "second", os.getpid())

@@ -131,7 +131,9 @@ def test_ctrl_c_interrupts_command() -> None:
 
 
 @pytest.mark.parametrize(("may_resume", "keys", "code"), [("yes", b"\n", 3), ("no", b"", 137)])
-def test_command_resumes_after_ctrl_z_only_if_may_resume_allows(may_resume: str, keys: bytes, code: int) -> None:
+def test_command_resumes_after_ctrl_z_only_if_the_may_resume_callback_allows_it(
+    may_resume: str, keys: bytes, code: int
+) -> None:
     command = runner("echo up; read line; exit 3", may_resume)
     with Terminal(f"set -m; {command}; echo stopped $?; fg > /dev/null") as terminal:
         terminal.expect("up")
@@ -170,7 +172,7 @@ async def test_rapidly_suspended_and_resumed_command_exits_normally(guardian: Gu
 
 
 @needs("/bin/ps", "timeout")
-async def test_descendant_is_awaited_where_orphans_cannot_be_adopted(
+async def test_runner_waits_for_a_descendant_on_systems_where_it_cannot_adopt_orphans(
     guardian: Guardian, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(sys, "platform", "darwin")

@@ -41,7 +41,7 @@ def test_children_are_killed_when_parent_is_killed() -> None:
     wait_until(lambda: gone(child), "the child to be killed")
 
 
-def test_close_kills_only_registered_groups() -> None:
+def test_closing_the_guardian_kills_only_the_registered_process_groups() -> None:
     guardian = Guardian()
     with _sleeper(guardian) as doomed, _sleeper(guardian) as spared:
         guardian.drop(spared.pid)
@@ -51,7 +51,7 @@ def test_close_kills_only_registered_groups() -> None:
         spared.kill()
 
 
-def test_group_added_after_the_deadline_is_killed() -> None:
+def test_process_group_added_after_the_deadline_is_killed() -> None:
     guardian = Guardian()
     with _sleeper(guardian) as first:
         guardian.deadline(0.0)
@@ -63,7 +63,7 @@ def test_group_added_after_the_deadline_is_killed() -> None:
 
 
 @needs("/bin/ps")
-def test_descendants_are_found_with_ps_where_there_is_no_proc(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_descendants_are_found_with_ps_on_systems_without_procfs(monkeypatch: pytest.MonkeyPatch) -> None:
     with subprocess.Popen(["sh", "-c", "sleep 60 & echo $!; wait"], stdout=subprocess.PIPE) as shell:
         child = int(shell.stdout.readline())
         with monkeypatch.context() as patch:
@@ -73,7 +73,7 @@ def test_descendants_are_found_with_ps_where_there_is_no_proc(monkeypatch: pytes
     assert [process.pid for process in found] == [shell.pid, child]
 
 
-def test_groups_are_killed_at_latest_deadline() -> None:
+def test_process_groups_are_killed_at_the_most_recently_set_deadline() -> None:
     clock = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
     guardian = Guardian()
     with _sleeper(guardian) as doomed:

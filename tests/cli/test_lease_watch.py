@@ -45,7 +45,7 @@ class Lease:
 
 
 @pytest.mark.parametrize(("ttl_s", "margin"), [(10, 2), (60, 12), (4, 1), (1, 0.5), (0.1, 0.05)])
-def test_margin_scales_with_ttl(ttl_s: float, margin: float) -> None:
+def test_safety_margin_before_lease_expiry_scales_with_the_ttl(ttl_s: float, margin: float) -> None:
     assert margin_s(ttl_s) == pytest.approx(margin)
 
 
@@ -84,7 +84,9 @@ async def test_command_that_ignores_sigterm_is_killed_before_lease_expires(guard
     wait_until(lambda: gone(int(pids.read_text())), "what the command started to end")
 
 
-async def test_descendants_are_killed_when_lease_stops_command(guardian: Guardian, tmp_path: Path) -> None:
+async def test_descendants_are_killed_when_the_command_is_stopped_because_of_its_lease(
+    guardian: Guardian, tmp_path: Path
+) -> None:
     lease = Lease()
     watch = LeaseWatch(TTL_S, lease.remaining, lease.lost, guardian)
     pids = tmp_path / "pids"

@@ -116,7 +116,7 @@ def test_group_without_responding_replica_is_reported(
     assert told_of(given, monkeypatch, capfd) == (1, "holdfast: group 2 has no ready leader\n")
 
 
-def test_piped_output_has_only_replica_rows_without_details_option(
+def test_piped_output_omits_details_unless_they_are_requested(
     monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
 ) -> None:
     told_of(cluster(9), monkeypatch, capfd)

@@ -22,6 +22,6 @@ def test_router_that_never_responds_gives_timeout_message(monkeypatch, capfd):
 
 
 @pytest.mark.parametrize("trouble", ["", "no answer from group 1"])
-def test_no_contention_is_reported_only_if_all_groups_responded(trouble, capfd):
+def test_top_claims_that_there_is_no_contention_only_if_all_groups_responded(trouble, capfd):
     Console().print(contention._screen(ContendedList("shop", [], []), 0, trouble))
     assert ("No client had to wait" in capfd.readouterr().out) == (not trouble)

@@ -10,7 +10,7 @@ from holdfast.protocol.levels import NEWEST
 
 
 @pytest.mark.parametrize(("reached", "more"), [(NEWEST - 1, True), (NEWEST, False)])
-def test_upgrade_reports_when_newer_level_is_available(
+def test_upgrade_reports_when_a_newer_feature_level_is_available(
     reached: int, more: bool, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setattr(module, "ask", lambda question: ClusterLevel(reached, 1))

@@ -82,7 +82,7 @@ def counts(at: float, *, pid: int = 7, up: bool = True, commit: int = 0, message
     return None if counted is None else msgspec.structs.replace(counted, at=at, moved=Moved(4 * commit, 100 * commit))
 
 
-def test_server_counters_are_divided_by_the_cycles_in_the_window() -> None:
+def test_server_counters_are_divided_by_the_number_of_lock_cycles_measured() -> None:
     before, after = counts(10.0, commit=50, messages=1000), counts(12.0, commit=150, messages=1300)
     assert before is not None
     assert after is not None

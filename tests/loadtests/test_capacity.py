@@ -29,7 +29,7 @@ def point(at_once: int) -> Point:
 MEASURED = Measured("made up", [point(at_once) for at_once in (4, 64, 1024)])
 
 
-def test_fit_separates_cost_per_operation_from_cost_per_entry() -> None:
+def test_fitted_model_separates_the_cost_per_operation_from_the_cost_per_log_entry() -> None:
     found = capacity.costs_of(MEASURED)
     for tier, made in ((found.client, COSTS.client), (found.router, COSTS.router), (found.nodes, COSTS.nodes)):
         assert tier.each == pytest.approx(made.each)
@@ -49,7 +49,7 @@ def test_fleet_has_enough_cores_for_its_operations() -> None:
     assert fleet.disk_mb_per_node_s == pytest.approx(1e6 * 100 * 3 / 32 / 1e6, abs=0.1)
 
 
-def test_cluster_size_is_limited_by_the_time_to_fill_a_group_request() -> None:
+def test_cluster_size_is_limited_by_the_time_to_gather_a_batch_for_one_shard_group() -> None:
     plan = Plan()
     most = capacity.largest_cluster(COSTS, plan)
     assert capacity.fleet(COSTS, plan, 0.95 * most).clusters == 1

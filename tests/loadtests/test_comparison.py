@@ -60,7 +60,7 @@ def test_cpu_ratio_compares_the_lowest_cost_of_each_service(found: Comparison) -
     assert ratio.cpu[64] == Spread.of([150 / 1050, 150 / 600])
 
 
-def test_server_only_ratio_ignores_the_cpu_time_of_the_peers_clients(found: Comparison) -> None:
+def test_ratio_of_server_costs_ignores_the_client_cpu_time_of_the_other_service(found: Comparison) -> None:
     (ratio,) = ratios(found)
     # In its cheapest cell, etcd takes 100 µs per cycle, so two cores could serve 20,000 cycles per second.
     assert ratio.throughput_servers == Spread(0.6, 0.5, 1.5)
@@ -130,7 +130,7 @@ def test_loads_respect_the_worker_limit_and_the_minimum_per_process() -> None:
     assert list(cells_of(program, options)) == [Cell(1), Cell(64), Cell(256), Cell(1024)]
 
 
-def test_single_caller_processes_are_compared_only_with_each_other(found: Comparison) -> None:
+def test_processes_with_a_single_caller_are_compared_only_with_each_other(found: Comparison) -> None:
     alone = Kind("blocking", "any", alone=True)
     cells = list(cells_of(alone, Options(alone=(1, 8))))
     assert set(cells) == {

@@ -17,7 +17,7 @@ OPTIONS = "--connections 2 --batches 1 --repetitions 2 --seconds 0.2"
 @pytest.mark.usefixtures("cold")
 @pytest.mark.skipif(sys.platform != "linux", reason="only Linux reports the CPU time of other processes")
 @pytest.mark.long
-def test_each_round_measures_bare_endpoint_http_batches_and_sdk(
+def test_each_round_measures_a_bare_endpoint_as_well_as_http_batches_and_the_sdk(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     kept = tmp_path / "kept" / "http-cost.json"

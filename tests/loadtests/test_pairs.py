@@ -11,7 +11,7 @@ from loadtests.pairs import CPU, Side, Turn, figures, interval, one_round
 SOURCES = "clientsdk:router:shard"
 
 
-def test_confidence_interval_uses_students_t_around_the_geometric_mean():
+def test_confidence_interval_uses_the_t_distribution_around_the_geometric_mean():
     ratio, low, high = interval([math.exp(x) for x in (-1, 0, 1, 2, 3)])
     half = 2.776 * math.sqrt(2.5 / 5)
     assert list(map(math.log, (ratio, low, high))) == pytest.approx([1, 1 - half, 1 + half], abs=0.005)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from loadtests.locust.plans import Stage, soak, spike, stage_at, steps
 
 
-def test_steps_rise_evenly_to_all_users() -> None:
+def test_load_rises_in_even_steps_to_the_full_number_of_users() -> None:
     stages = steps(200, 60)
     assert [stage.users for stage in stages] == [20, 40, 60, 80, 100, 120, 140, 160, 180, 200]
     assert [stage.until_s for stage in stages] == [6, 12, 18, 24, 30, 36, 42, 48, 54, 60]

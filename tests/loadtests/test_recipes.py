@@ -24,7 +24,7 @@ def cluster() -> Iterator[LocalCluster]:
 
 @needs_postgresql
 @pytest.mark.long
-def test_leftover_offers_are_reported_only_for_the_faulty_method(
+def test_unfinished_work_is_reported_only_for_the_claim_method_that_left_it(
     cluster: LocalCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     done = Claim.done
@@ -37,7 +37,7 @@ def test_leftover_offers_are_reported_only_for_the_faulty_method(
 
 
 @pytest.mark.long
-def test_lock_set_tree_and_leader_measurements_find_no_violations(
+def test_measurements_of_lock_sets_tree_locks_and_elections_find_no_violations(
     cluster: LocalCluster, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert show(lock_sets.measure(cluster, clients=3, processes=2, pools=[5], seconds=0.05)) == 0
@@ -55,7 +55,7 @@ def test_window_without_exactly_one_completed_run_is_reported() -> None:
     assert show(report) == 1
 
 
-def test_repeated_and_missed_orders_are_reported() -> None:
+def test_work_items_that_were_repeated_or_missed_are_reported() -> None:
     assert claims.violations([0, 2, 2], 3) == ["order 1 was handled 0 times", "order 2 was handled 2 times"]
 
 
@@ -73,7 +73,7 @@ def test_overlapping_and_late_leaders_are_reported() -> None:
     assert leader.violations(Term(0, 7), 2, Term(8, 8), 5) == ["there was no leader for 6.0 s"]
 
 
-def test_once_measurement_rejects_zero_windows(capsys: pytest.CaptureFixture[str]) -> None:
+def test_measurement_of_the_once_recipe_needs_at_least_one_time_window(capsys: pytest.CaptureFixture[str]) -> None:
     with pytest.raises(SystemExit, match="2"):
         main(["once", "--windows", "0"])
     assert "above 0" in capsys.readouterr().err

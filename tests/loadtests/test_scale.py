@@ -41,7 +41,7 @@ def comes_to_hold(cluster: LocalCluster, most: int) -> bool:
     return True
 
 
-async def test_names_measurement_leaves_no_lock_held(cluster: LocalCluster) -> None:
+async def test_measurement_with_many_lock_names_leaves_no_lock_held(cluster: LocalCluster) -> None:
     seen = await names(cluster, 500)
     assert seen.held_afterwards == 0
     assert [*seen.memory_mib] == ["start", "first", "second"]
@@ -96,7 +96,7 @@ def test_cycle_cost_is_measured_at_each_number_of_held_locks(cluster: LocalClust
     assert "10 again at the end" in seen.line
 
 
-def test_summary_warns_if_leaders_moved_between_levels() -> None:
+def test_summary_warns_if_raft_leaders_moved_between_load_levels() -> None:
     def level(of: int, leader: int) -> Level:
         return Level(of, Spread(50.0, 49.0, 51.0), None, None, {1: leader}, {})
 
@@ -106,7 +106,7 @@ def test_summary_warns_if_leaders_moved_between_levels() -> None:
     assert "LEADERS MOVED" in CostByLevel("locks held", [level(10, 1), level(20, 2)], level(10, 2)).line
 
 
-def test_million_measurement_reports_pauses_and_snapshots(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_measurement_with_a_million_locks_reports_pauses_and_snapshots(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(million, "QUIET_S", 0.3)
     monkeypatch.setattr(million, "SNAPSHOT_S_MAX", 0.5)
     with LocalCluster() as cluster:
@@ -136,7 +136,7 @@ def test_holder_process_that_cannot_acquire_fails_the_measurement(cluster: Local
     assert holders.pids == []
 
 
-def test_held_lock_takes_less_than_700_bytes_compiled_and_pure() -> None:
+def test_held_lock_takes_less_than_700_bytes_in_both_compiled_and_pure_python_builds() -> None:
     seen = memory(70_000)  # between two doublings of the tables
     assert not seen.every[-1].compiled
     for rows in seen.every:
@@ -144,7 +144,7 @@ def test_held_lock_takes_less_than_700_bytes_compiled_and_pure() -> None:
     assert "pure, 70,000 held" in seen.line
 
 
-def test_groups_are_measured_idle_and_busy(capsys: pytest.CaptureFixture[str]) -> None:
+def test_shard_groups_are_measured_both_idle_and_busy(capsys: pytest.CaptureFixture[str]) -> None:
     words = "groups --levels 1 3 --repetitions 1 --seconds 0.3 --idle 0.5 --nodes 4"
     scale.main(words.split())
     said = capsys.readouterr()

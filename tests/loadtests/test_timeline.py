@@ -21,7 +21,7 @@ def test_quantiles_are_accurate_to_one_bucket() -> None:
         assert cell.quantile_ms(part) == pytest.approx(times[int(part * 999)], rel=GROWTH - 1 + 0.001)
 
 
-def test_empty_cell_has_no_quantile_and_no_rejections() -> None:
+def test_period_without_requests_has_no_quantile_and_no_rejections() -> None:
     assert Cell().quantile_ms(0.5) is None
     assert Cell().refused_share == 0.0
 

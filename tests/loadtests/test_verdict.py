@@ -126,7 +126,7 @@ def test_report_includes_a_chart_if_matplotlib_is_installed(tmp_path: Path) -> N
     assert "<svg" in (tmp_path / report.CHART).read_text()
 
 
-def test_longer_periods_give_the_same_results() -> None:
+def test_results_are_the_same_when_requests_are_counted_in_longer_periods() -> None:
     figures = run_of("soak", (10, 5.0), (10, 5.0), (10, 50.0))
     timeline = Timeline(5)
     timeline.add(Row(row.second // 5 * 5, row.verb, row.judged, row.cell) for row in figures.rows)

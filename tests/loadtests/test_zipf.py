@@ -10,7 +10,7 @@ import pytest
 from loadtests.locust.zipf import Zipf
 
 
-def test_kth_name_is_drawn_one_kth_as_often_as_the_first() -> None:
+def test_name_of_rank_k_is_drawn_k_times_less_often_than_the_first() -> None:
     rng, zipf = random.Random(7), Zipf(100, 1.0)
     drawn = Counter(zipf.draw(rng) for _ in range(100_000))
     assert set(drawn) <= set(range(100))

@@ -26,7 +26,7 @@ def test_tables_agree_with_the_running_interpreter(tables, method):
     assert listed == accepted if RUNNING in PYTHONS else listed <= accepted
 
 
-def test_never_printable_table_covers_all_assigned_unprintable_characters():
+def test_table_of_unprintable_characters_covers_all_that_unicode_has_assigned():
     never = set(characters_of(NEVER_PRINTABLE))
     assert not any(map(str.isprintable, never))
     if RUNNING in PYTHONS:
@@ -46,18 +46,18 @@ def test_never_printable_table_covers_all_assigned_unprintable_characters():
         ("\U00050000", LATER),
     ],
 )
-def test_string_is_printable_from_the_version_of_its_newest_character(text, oldest):
+def test_string_is_printable_in_every_python_version_that_knows_its_newest_character(text, oldest):
     versions = (*PYTHONS, LATER)
     assert printable_in(text) == versions[versions.index(oldest) :]
     assert is_disputed(printable_in(text)) == (oldest != "3.11")
 
 
 @pytest.mark.parametrize("character", ["\n", "\xa0", "\u200d", "\ud800", "\ue000", "\uffff", "\U0010ffff"])
-def test_string_with_never_printable_character_is_rejected_by_all_versions(character):
+def test_every_python_version_rejects_a_string_with_a_character_that_is_never_printable(character):
     assert printable_in(f"\U0001fa77{character}") == ()
 
 
-def test_digits_are_decimal_from_the_version_that_added_them():
+def test_digit_counts_as_decimal_starting_with_the_python_version_that_added_it():
     assert decimal_in("70\u0661") == (*PYTHONS, LATER)
     assert decimal_in("7\U00011f50") == (*PYTHONS[1:], LATER)
     assert decimal_in("7\U00050000") == (LATER,)

@@ -22,7 +22,7 @@ def test_role_includes_lower_roles_only(role: KeyRole, needed: KeyRole) -> None:
         check_permission(Principal(1, "key", role), needed)
 
 
-def test_key_prefix_is_checked_for_every_name() -> None:
+def test_prefix_restriction_of_an_api_key_is_checked_for_every_lock_name() -> None:
     key = Principal(1, "key", KeyRole.ADMIN, "orders/")
     check_permission(key, KeyRole.READ)
     check_permission(key, KeyRole.READ, "orders/", "orders/1")

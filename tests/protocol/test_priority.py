@@ -17,7 +17,7 @@ def test_only_operations_that_holders_need_have_priority(kind: Kind) -> None:
     assert not all_priority(bytes([*PRIORITY, Kind.ACQUIRE]), {})
 
 
-def test_withdrawal_has_priority_only_with_a_token() -> None:
+def test_withdrawing_an_offer_has_priority_only_with_a_fencing_token() -> None:
     assert is_priority(Kind.WITHDRAW, None, token=7)
     assert not is_priority(Kind.WITHDRAW, None, token=0)
     assert is_priority(Kind.KEEPALIVE, None, token=0)

@@ -71,7 +71,7 @@ def test_oversized_body_is_not_buffered() -> None:
     assert len(splitter._buffer) == 0
 
 
-def test_body_arriving_bytewise_does_not_copy_buffer() -> None:
+def test_buffer_is_not_copied_when_a_body_arrives_one_byte_at_a_time() -> None:
     def seconds(held: int) -> float:
         splitter = Splitter()
         message = pack(4, 1, 1, bytes(held))
@@ -105,7 +105,7 @@ async def pair() -> tuple[asyncio.Server, Connection, asyncio.Future[Connection]
     return server, client, accepted, got
 
 
-async def test_messages_arrive_in_order_and_oversized_bodies_are_none() -> None:
+async def test_messages_arrive_in_order_with_none_in_place_of_an_oversized_body() -> None:
     server, client, _, got = await pair()
     for request in range(100):
         client.send(1, 0, request, bytes(request * 2))
@@ -151,7 +151,7 @@ async def refusing(garbage: bytes) -> tuple[list[tuple[int, int, int, bytes | No
         (pack(Msg.PING, 0, 1, b"") + bytes(64), Code.BAD_MESSAGE),
     ],
 )
-async def test_out_of_sync_peer_is_refused_with_protocol_hint(garbage: bytes, code: Code) -> None:
+async def test_peer_that_is_out_of_sync_is_refused_with_a_hint_about_the_protocol(garbage: bytes, code: Code) -> None:
     ((kind, _, request, body),), error = await refusing(garbage)
     assert (kind, request) == (Msg.REFUSED, 0)
     refusal = decode_refusal(body or b"")
@@ -162,7 +162,7 @@ async def test_out_of_sync_peer_is_refused_with_protocol_hint(garbage: bytes, co
     assert error.code == code
 
 
-async def test_receiver_handles_later_messages_and_decode_error_closes_connection() -> None:
+async def test_receiver_gets_later_messages_until_a_decode_error_closes_the_connection() -> None:
     loop = asyncio.get_running_loop()
     asked: list[int] = []
     received: list[bytes] = []
@@ -191,7 +191,7 @@ async def test_receiver_handles_later_messages_and_decode_error_closes_connectio
     server.close()
 
 
-async def test_remaining_messages_of_read_are_dropped_after_close() -> None:
+async def test_messages_that_were_read_but_not_yet_handled_are_dropped_after_close() -> None:
     loop = asyncio.get_running_loop()
     got: list[int] = []
 
@@ -231,7 +231,7 @@ async def test_close_times_out_if_peer_does_not_read(monkeypatch: pytest.MonkeyP
     assert reader is not None
 
 
-async def test_body_limit_can_change_between_messages_of_one_read() -> None:
+async def test_body_size_limit_can_change_between_messages_that_were_read_together() -> None:
     loop = asyncio.get_running_loop()
     got: list[int | None] = []
 

@@ -231,7 +231,7 @@ async def test_reload_event_checks_certificates_immediately(made: Path, monkeypa
     watching.cancel()
 
 
-def test_tls_error_names_unusable_file(made: Path) -> None:
+def test_tls_error_says_which_file_is_unusable(made: Path) -> None:
     with pytest.raises(TlsUnusable, match=r"absent\.pem"):
         Certificates(files(made, "absent"))
     with pytest.raises(TlsUnusable, match="tls-ca"):

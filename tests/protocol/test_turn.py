@@ -24,7 +24,7 @@ def flush(end: TurnEnd, call: Callable[[], None]) -> None:
         end.schedule()
 
 
-async def test_deferred_work_runs_before_flushes_including_its_own() -> None:
+async def test_deferred_work_runs_before_all_flushes_including_those_it_schedules() -> None:
     end, done = turn_end(), list[str]()
 
     def work() -> None:
@@ -37,7 +37,7 @@ async def test_deferred_work_runs_before_flushes_including_its_own() -> None:
     assert done == ["work", "first", "of the work"]
 
 
-async def test_work_deferred_by_work_runs_in_next_turn() -> None:
+async def test_work_deferred_by_other_deferred_work_runs_in_the_next_loop_iteration() -> None:
     end, done = turn_end(), list[str]()
     end.put_off(lambda: end.put_off(lambda: done.append("next")))
     flush(end, lambda: done.append("flushed"))
@@ -105,7 +105,7 @@ def test_keyboard_interrupt_loses_only_interrupted_callback() -> None:
     assert done == ["work", "messages", "more"]
 
 
-def test_each_event_loop_has_its_own_turn_end() -> None:
+def test_each_event_loop_has_its_own_queue_of_deferred_work() -> None:
     async def mine() -> int:
         assert turn_end() is turn_end()
         done = asyncio.Event()

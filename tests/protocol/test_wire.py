@@ -68,7 +68,7 @@ def test_invalid_name_is_rejected(name: str) -> None:
 
 
 @given(st.text())
-def test_arbitrary_string_is_valid_name_or_raises_invalid_name(name: str) -> None:
+def test_any_string_is_either_a_valid_lock_name_or_raises_invalid_name(name: str) -> None:
     try:
         check_name(name)
     except InvalidName:
@@ -81,7 +81,7 @@ def test_arbitrary_string_is_valid_name_or_raises_invalid_name(name: str) -> Non
     ("name", "tag"),
     [("{a}b", "a"), ("x{a}b", "a"), ("{}b", "{}b"), ("{a", "{a"), ("a}", "a}"), ("{a}{b}", "a"), ("{{a}}", "{a")],
 )
-def test_tags_follow_redis_cluster(name: str, tag: str) -> None:
+def test_hash_tags_follow_the_rules_of_redis_cluster(name: str, tag: str) -> None:
     assert tag_of(name) == tag
     assert slot_of(1, name) == slot_of(1, tag) or "{" in tag
 
@@ -166,7 +166,7 @@ def test_deeply_nested_lock_id_is_rejected() -> None:
 # Errors.
 
 
-def test_every_code_maps_to_error_and_unknown_code_to_outcome_unknown() -> None:
+def test_every_error_code_maps_to_an_exception_and_unknown_codes_map_to_outcome_unknown() -> None:
     for code in Code:
         error = error_of(code, "why")
         assert error.code == code

@@ -41,7 +41,7 @@ async def test_durations_accept_timedelta(client: holdfast.Client, other: holdfa
 
 @pytest.mark.parametrize("argument", ["ttl", "wait", "lock_delay"])
 @pytest.mark.parametrize("value", ["30s", "30", b"30", None, [30], Decimal("nan"), 10**400, timedelta(days=2), -1])
-async def test_invalid_duration_error_names_argument_and_unit(
+async def test_error_for_an_invalid_duration_names_the_argument_and_its_unit(
     client: holdfast.Client, argument: str, value: Any
 ) -> None:
     if argument == "wait" and value is None:
@@ -99,7 +99,7 @@ async def test_integer_like_and_truthy_arguments_are_accepted(client: holdfast.C
         assert [info.name async for info in client.list("r", page=two)] == ["r"]
 
 
-async def test_non_integer_capacity_permits_or_page_is_rejected(client: holdfast.Client) -> None:
+async def test_capacity_permits_and_page_size_must_be_integers(client: holdfast.Client) -> None:
     wrong: Any
     for wrong in ("3", 2.0, None):
         with pytest.raises(InvalidArgument, match="capacity must be an integer"):
@@ -118,7 +118,7 @@ async def test_lock_object_passed_instead_of_lock_id_is_rejected(client: holdfas
 
 
 @pytest.mark.parametrize("timeout", [None, "5", 0, 0.0001, 10**6, float("nan")])
-def test_invalid_timeout_error_names_argument_and_unit(timeout: Any) -> None:
+def test_error_for_an_invalid_timeout_names_the_argument_and_its_unit(timeout: Any) -> None:
     with pytest.raises(InvalidArgument, match=r"^timeout must be .*seconds"):
         holdfast.connect("holdfast://127.0.0.1:1", KEY, timeout=timeout)
 

@@ -80,7 +80,7 @@ async def test_lock_that_expired_unnoticed_can_be_acquired_again(client: holdfas
     await lock.release()
 
 
-async def test_session_block_exits_on_timeout_and_keeps_body_error(service: Service) -> None:
+async def test_session_block_that_times_out_on_exit_still_raises_the_error_of_its_body(service: Service) -> None:
     async with holdfast.connect(service.url, KEY, timeout=0.3) as client:
         with pytest.raises(ZeroDivisionError):
             async with client.session() as session:
@@ -93,7 +93,7 @@ async def test_session_block_exits_on_timeout_and_keeps_body_error(service: Serv
         service.deliver()
 
 
-async def test_repeated_session_end_also_times_out(service: Service) -> None:
+async def test_second_attempt_to_end_a_session_also_times_out(service: Service) -> None:
     async with holdfast.connect(service.url, KEY, timeout=0.3) as client:
         session = client.session()
         await session.lock("a").acquire()
@@ -158,7 +158,7 @@ async def test_unencodable_or_too_long_prefix_is_rejected(client: holdfast.Clien
                 pass
 
 
-async def test_invalid_host_name_error_states_the_cause() -> None:
+async def test_error_for_an_invalid_host_name_states_the_cause() -> None:
     with pytest.raises(HoldfastError, match="label"):
         await holdfast.connect("holdfast://" + "a" * 70 + ":8420", KEY, timeout=0.3)
 

@@ -185,7 +185,7 @@ async def test_lazy_client_with_wrong_key_raises_on_every_call(service: Service)
                 await client.get("a")
 
 
-async def test_acquire_during_outage_fails_after_wait_instead_of_timeout(
+async def test_acquire_during_an_outage_fails_after_its_wait_time_and_not_after_the_request_timeout(
     relay: Relay, caplog: pytest.LogCaptureFixture
 ) -> None:
     async with holdfast.connect(relay.url, KEY, timeout=20) as client:

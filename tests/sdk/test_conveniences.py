@@ -30,7 +30,9 @@ async def test_acquire_with_blocking_or_timeout_returns_bool(client: holdfast.Cl
         await lock.acquire(blocking=False, timeout=1)
 
 
-async def test_locked_and_owned_report_state_from_service(client: holdfast.Client, other: holdfast.Client) -> None:
+async def test_locked_and_owned_methods_report_the_state_in_the_service(
+    client: holdfast.Client, other: holdfast.Client
+) -> None:
     lock = client.lock("a")
     assert not await lock.locked()
     async with other.lock("a"):
@@ -88,7 +90,7 @@ async def test_sync_lock_refuses_to_decorate_generator_or_coroutine_function(ser
                 client.lock("a")(work)
 
 
-async def test_using_connect_result_without_await_explains_the_fix(service: Service) -> None:
+async def test_error_explains_the_fix_when_connect_is_not_awaited(service: Service) -> None:
     connecting: Any = holdfast.connect(service.url, KEY)
     with pytest.raises(AttributeError, match=r"await holdfast\.connect"):
         connecting.lock("a")

@@ -73,7 +73,7 @@ async def test_async_generator_that_another_task_closes_releases_only_its_own_pe
     assert not (await client.get("a")).held
 
 
-async def test_collected_generator_keeps_its_lock_until_its_block_has_ended(service: Service) -> None:
+async def test_garbage_collected_generator_keeps_its_lock_until_its_block_has_ended(service: Service) -> None:
     program = """
 def work(lock, cycle):
     with lock:
@@ -93,7 +93,7 @@ until(lambda: not tokens())
     assert await output_at(service.url, PROLOGUE + program) == "1"
 
 
-async def test_manually_entered_and_dropped_lock_stays_held_until_its_thread_ends(service: Service) -> None:
+async def test_lock_entered_manually_and_then_discarded_stays_held_until_its_thread_ends(service: Service) -> None:
     program = """
 def work():
     client.lock("a").__enter__()

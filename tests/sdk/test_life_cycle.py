@@ -183,7 +183,7 @@ async def test_unclosed_client_warns_and_leaves_no_connection_or_task(service: S
 
 
 @pytest.mark.long
-async def test_objects_of_a_dropped_client_keep_it_connected(service: Service) -> None:
+async def test_objects_created_by_a_client_keep_it_connected_when_it_is_no_longer_referenced(service: Service) -> None:
     async def client() -> holdfast.Client:
         return await holdfast.connect(service.url, KEY, timeout=2)
 

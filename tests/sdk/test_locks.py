@@ -46,7 +46,7 @@ async def test_lock_is_exclusive_and_tokens_increase(client: holdfast.Client, ot
         assert not await client.check("a", token)
 
 
-async def test_queued_operations_share_batch_with_those_issued_after_response(
+async def test_queued_operations_share_a_batch_with_those_issued_right_after_a_response(
     client: holdfast.Client, service: Service
 ) -> None:
     """Otherwise the callers would split into two alternating halves, and batches would be half as large."""
@@ -294,7 +294,7 @@ async def test_lost_signal_is_set_by_normal_release(client: holdfast.Client) -> 
     assert await watcher == Reason.RELEASED
 
 
-async def test_steal_that_times_out_is_not_definite_and_holder_loses_lock(
+async def test_holder_loses_its_lock_even_if_the_attempt_to_steal_it_times_out(
     client: holdfast.Client, other: holdfast.Client
 ) -> None:
     lock = await client.lock("a").acquire()
@@ -374,7 +374,7 @@ async def test_lock_without_auto_renewal_is_extended_by_renew_and_then_expires(c
 
 
 @pytest.mark.parametrize("now", [False, True])
-async def test_steal_without_response_is_not_definite(service: Service, now: bool) -> None:
+async def test_unanswered_attempt_to_steal_a_lock_may_have_taken_effect(service: Service, now: bool) -> None:
     async with holdfast.connect(service.url, KEY, timeout=0.2) as thief, thief.lock(name_in(1, "registered")):
         service.hold()
         with pytest.raises(Unavailable) as raised:
@@ -455,7 +455,9 @@ async def test_acquire_without_quorum_times_out_and_leaves_nothing_held(service:
             pass
 
 
-async def test_acquire_is_retried_after_overloaded_and_not_leader(client: holdfast.Client, service: Service) -> None:
+async def test_acquire_is_retried_after_overloaded_and_not_leader_errors(
+    client: holdfast.Client, service: Service
+) -> None:
     refusals = iter([Refusal(Code.OVERLOADED, "full", 10), Refusal(Code.NOT_LEADER, "not here")])
     service.refuse = lambda group, kinds: next(refusals, None)
     async with client.lock("a"):
@@ -568,7 +570,9 @@ async def test_semaphore_enforces_its_capacity(client: holdfast.Client, other: h
         assert (raised.value.capacity, raised.value.asked) == (3, 4)
 
 
-async def test_lock_delay_keeps_name_closed_after_expiry(client: holdfast.Client, other: holdfast.Client) -> None:
+async def test_lock_delay_keeps_a_lock_unavailable_after_it_expires(
+    client: holdfast.Client, other: holdfast.Client
+) -> None:
     lock = await client.lock("a", ttl=0.1, renew=False, lock_delay=0.3).acquire()
     await lock.lost
     assert await other.try_lock("a") is None
@@ -618,7 +622,7 @@ async def test_concurrent_lock_cycles_are_batched(client: holdfast.Client, servi
     assert service.sections < 300, "operations of one event loop iteration share a batch"
 
 
-def test_rejections_derive_from_rejected_but_unknown_outcomes_do_not() -> None:
+def test_only_definite_rejections_are_subclasses_of_rejected() -> None:
     for error in (LockTimeout, NotHeld, AlreadyHeld, CapacityMismatch, ClientClosed, Unavailable):
         assert issubclass(error, Rejected)
     assert not issubclass(holdfast.OutcomeUnknown, Rejected)

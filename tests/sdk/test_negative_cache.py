@@ -14,7 +14,9 @@ async def test_cached_result_sends_no_second_request(client: holdfast.Client, se
     assert len(service.operations) == asked
 
 
-async def test_cache_never_hides_completed_acquire(client: holdfast.Client, other: holdfast.Client) -> None:
+async def test_cache_never_reports_a_lock_as_free_after_an_acquire_has_completed(
+    client: holdfast.Client, other: holdfast.Client
+) -> None:
     assert (await client.get("a", cache=True)).holders == ()
     async with other.lock("a") as lock:
         (holder,) = (await client.get("a", cache=True)).holders

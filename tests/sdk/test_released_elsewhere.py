@@ -32,7 +32,7 @@ KINDS: list[Make] = [
 
 
 @pytest.mark.parametrize("make", KINDS)
-async def test_release_by_id_through_holding_client_notifies_lock_object_first(
+async def test_holders_own_client_notifies_the_lock_object_before_releasing_by_id(
     client: holdfast.Client, other: holdfast.Client, make: Make
 ) -> None:
     lock = await make(client).acquire()
@@ -70,7 +70,7 @@ async def test_block_continues_after_its_own_client_releases_by_id(
             assert not lock.held
 
 
-async def test_release_by_id_ends_all_lock_objects_of_reentrant_hold(
+async def test_release_by_id_ends_every_lock_object_that_shares_a_reentrant_lock(
     client: holdfast.Client, other: holdfast.Client
 ) -> None:
     session = client.session(ttl=60)
@@ -108,7 +108,7 @@ async def release_and_take(client: holdfast.Client, lock_id: str) -> holdfast.Lo
 
 
 @pytest.mark.parametrize("code", [Code.THROTTLED, Code.FORBIDDEN])
-async def test_release_by_id_succeeds_when_check_for_holder_is_rejected(
+async def test_release_by_id_succeeds_even_if_the_request_to_look_up_the_holder_is_rejected(
     client: holdfast.Client, other: holdfast.Client, service: Service, code: Code
 ) -> None:
     lock = await client.lock("a", ttl=60).acquire()
@@ -173,7 +173,7 @@ async def test_sync_lock_released_by_another_client_passes_on_only_after_block_e
 
 
 @pytest.mark.parametrize("by_token", [False, True])
-async def test_force_release_now_through_holding_client_notifies_lock_object_first(
+async def test_holders_own_client_notifies_the_lock_object_before_an_immediate_forced_release(
     client: holdfast.Client, other: holdfast.Client, by_token: bool
 ) -> None:
     lock = await client.lock("a", ttl=60).acquire()
@@ -186,7 +186,7 @@ async def test_force_release_now_through_holding_client_notifies_lock_object_fir
         pass
 
 
-async def test_steal_now_from_same_client_notifies_previous_lock_object(
+async def test_immediately_stealing_a_lock_from_the_same_client_notifies_the_previous_lock_object(
     client: holdfast.Client, service: Service
 ) -> None:
     lock = await client.lock("a", ttl=60).acquire()
@@ -196,7 +196,9 @@ async def test_steal_now_from_same_client_notifies_previous_lock_object(
     await stolen.release()
 
 
-async def test_late_response_to_steal_does_not_affect_later_steal(client: holdfast.Client, service: Service) -> None:
+async def test_late_response_to_one_attempt_to_steal_a_lock_does_not_affect_the_next_attempt(
+    client: holdfast.Client, service: Service
+) -> None:
     async with client.lock("a"):
         pass  # this registers the client
     service.lose_answers = 1
@@ -209,7 +211,7 @@ async def test_late_response_to_steal_does_not_affect_later_steal(client: holdfa
     assert second.held
 
 
-async def test_end_session_through_own_client_notifies_its_locks_first(
+async def test_client_that_ends_its_own_session_by_id_notifies_its_locks_first(
     client: holdfast.Client, other: holdfast.Client
 ) -> None:
     session = client.session(ttl=60)
@@ -247,7 +249,7 @@ async def test_failed_end_session_or_force_release_completes_when_group_recovers
                 pass
 
 
-async def test_end_session_that_fails_in_one_group_is_not_definite(
+async def test_ending_a_session_may_have_taken_effect_if_it_fails_in_one_group(
     client: holdfast.Client, other: holdfast.Client, service: Service
 ) -> None:
     session = client.session(ttl=60)

@@ -45,7 +45,7 @@ def _no_settings(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.parametrize("typed", TYPED, ids=ascii)
-def test_key_is_extracted_from_whitespace_quotes_and_bearer_prefix(
+def test_whitespace_quotes_and_a_bearer_prefix_are_stripped_from_an_api_key(
     typed: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     assert key_of(typed) == FULL_KEY
@@ -119,7 +119,7 @@ def test_key_passed_as_url_or_file_name_does_not_appear_in_error(monkeypatch: py
     assert SECRET not in str(swapped.value) + str(no_file.value)
 
 
-def test_bytes_arguments_and_empty_key_file_are_rejected_with_cause(
+def test_bytes_arguments_and_an_empty_key_file_are_rejected_with_an_explanation(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     with pytest.raises(InvalidArgument, match="api_key must be a string, got bytes"):
@@ -178,7 +178,7 @@ def test_url_is_parsed_into_hosts_and_ports(typed: str, hosts: list[tuple[str, i
     ],
     ids=lambda text: text[:30],
 )
-def test_invalid_url_error_explains_expected_format(typed: str, told: str) -> None:
+def test_error_for_an_invalid_url_explains_the_expected_format(typed: str, told: str) -> None:
     with pytest.raises(InvalidArgument, match=told):
         parse_url(typed)
 

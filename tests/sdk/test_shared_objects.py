@@ -54,7 +54,9 @@ async def test_tasks_sharing_semaphore_object_hold_permits_concurrently(client: 
     assert most == 3
 
 
-async def test_holding_task_enters_block_without_new_acquire(client: holdfast.Client) -> None:
+async def test_task_that_already_holds_a_lock_enters_its_block_without_acquiring_it_again(
+    client: holdfast.Client,
+) -> None:
     lock = client.lock("a", wait=0)
     async with await lock.acquire():
         with pytest.raises(AlreadyHeld):
@@ -94,7 +96,7 @@ async def test_lock_acquired_for_another_task_can_be_entered_once(client: holdfa
     assert not (await client.get("a")).held
 
 
-async def test_acquire_waits_for_lock_that_ended_task_left_held(client: holdfast.Client) -> None:
+async def test_acquire_waits_for_a_lock_that_a_finished_task_never_released(client: holdfast.Client) -> None:
     lock = client.lock("a", wait=0.05)
     await asyncio.wait([asyncio.create_task(lock.acquire())])
     other = asyncio.create_task(lock.acquire())
@@ -103,7 +105,9 @@ async def test_acquire_waits_for_lock_that_ended_task_left_held(client: holdfast
     await lock.release()
 
 
-async def test_session_callback_added_after_loss_is_called(client: holdfast.Client, other: holdfast.Client) -> None:
+async def test_callback_is_called_even_if_it_is_added_after_the_session_was_lost(
+    client: holdfast.Client, other: holdfast.Client
+) -> None:
     told: asyncio.Queue[Reason] = asyncio.Queue()
     session = client.session()
     await session.lock("a").acquire()
@@ -181,7 +185,7 @@ async def test_loss_in_block_under_wait_for_raises_lock_lost(client: holdfast.Cl
         await asyncio.wait_for(work(), 10)
 
 
-async def test_dropped_lock_is_released_when_its_task_ends_unless_its_id_was_read(
+async def test_unreferenced_lock_is_released_when_its_task_ends_unless_its_id_was_read(
     client: holdfast.Client, other: holdfast.Client
 ) -> None:
     heard: list[Reason] = []
@@ -217,7 +221,7 @@ async def test_acquire_from_another_event_loop_is_rejected(client: holdfast.Clie
     await lock.release()
 
 
-async def test_task_that_awaited_acquire_in_helper_task_owns_lock(client: holdfast.Client) -> None:
+async def test_lock_acquired_in_a_helper_task_belongs_to_the_task_that_awaited_it(client: holdfast.Client) -> None:
     lock = client.lock("a")
     for acquired in (asyncio.create_task(lock.acquire()), asyncio.wait_for(lock.acquire(), 5)):
         await acquired

@@ -102,7 +102,7 @@ async def test_acquire_outcomes_and_losses_are_counted(service: Tracing, other: 
     assert [span.attributes["error.type"] for span in seen.spans() if not span.status.is_ok] == ["CapacityMismatch"]
 
 
-async def test_contexts_stay_with_their_operations_when_a_refused_batch_is_split(service: Tracing) -> None:
+async def test_trace_contexts_stay_with_their_operations_when_a_refused_batch_is_split(service: Tracing) -> None:
     seen, first, second = Observed(roots_per_second=0), name_in(1, "a"), name_in(1, "b")
     async with holdfast.connect(service.url, KEY, telemetry=seen.telemetry) as client:
         held, wanted = await client.lock(first).acquire(), client.lock(second)
@@ -125,7 +125,7 @@ async def test_root_spans_and_durations_are_sampled_but_counters_are_exact(servi
 
 
 @pytest.mark.parametrize(("rates", "expected"), [({}, [100, 101]), ({"children_per_second": inf}, [200])])
-async def test_calls_below_a_sampled_span_are_traced_up_to_a_rate(
+async def test_calls_inside_a_sampled_span_are_traced_up_to_a_rate_limit(
     service: Tracing, clock: SimpleNamespace, rates: dict[str, float], expected: list[int]
 ) -> None:
     seen = Observed(**rates)
@@ -184,7 +184,7 @@ async def test_busy_client_obeys_rate_limits_and_reports_everything_again_when_q
 
 
 @pytest.mark.parametrize("where", ["on_start", "on_end", "get_tracer"])
-async def test_failing_provider_does_not_affect_locks(
+async def test_failing_telemetry_provider_does_not_affect_locks(
     service: Tracing, caplog: pytest.LogCaptureFixture, where: str
 ) -> None:
     def fail(*arguments: object, **options: object) -> None:

@@ -169,7 +169,7 @@ print(threading.active_count())
     assert await output_at(service.url, program) == "1"
 
 
-async def test_lost_event_is_set_while_another_callback_blocks(service: Service) -> None:
+async def test_lost_event_of_a_lock_is_set_even_while_another_callback_blocks(service: Service) -> None:
     program = """
 import threading
 import holdfast.sync
@@ -206,7 +206,7 @@ client.close()
     assert await output_at(service.url, program) == "0"
 
 
-async def test_invalid_welcome_message_is_reported_as_cause(service: Service) -> None:
+async def test_invalid_welcome_message_is_reported_as_the_cause_of_the_failure_to_connect(service: Service) -> None:
     async def greet(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         writer.write(pack(Msg.WELCOME, 0, 1, b"?"))
         await reader.read()
@@ -226,7 +226,7 @@ except holdfast.Unavailable as error:
         assert "invalid message" in await output_at(service.url, program)
 
 
-async def test_locks_are_reported_lost_when_exception_breaks_call_in_another_thread(service: Service) -> None:
+async def test_locks_are_reported_lost_when_an_exception_interrupts_a_call_in_another_thread(service: Service) -> None:
     """An exception is raised in the middle of the client's own code, as asynchronous thread timeouts do."""
     program = """
 import threading

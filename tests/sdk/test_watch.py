@@ -59,7 +59,7 @@ async def test_prefix_watch_yields_existing_names_and_changes_in_every_group(
     assert (gone.name, gone.held, gone.waiters) == (names[0], False, 0)
 
 
-async def test_watched_names_are_limited_and_freed_when_watches_close(
+async def test_number_of_watched_locks_is_limited_and_closing_a_watch_makes_room(
     client: holdfast.Client, other: holdfast.Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(core_watch, "WATCHED_NAMES_MAX", 3)
@@ -129,7 +129,9 @@ async def test_watch_yields_changes_missed_during_disconnect_or_election(
     await release
 
 
-async def test_leaving_loop_ends_watch_in_service(service: Service, client: holdfast.Client) -> None:
+async def test_breaking_out_of_the_loop_ends_the_watch_in_the_service(
+    service: Service, client: holdfast.Client
+) -> None:
     leader = service.leaders[1]
     async for _ in client.watch(name_in(1)):
         assert leader.watches.busy
@@ -137,7 +139,9 @@ async def test_leaving_loop_ends_watch_in_service(service: Service, client: hold
     await until(lambda: not leader.watches.busy)
 
 
-async def test_timed_out_anext_loses_no_change(client: holdfast.Client, other: holdfast.Client) -> None:
+async def test_no_change_is_lost_when_waiting_for_the_next_one_times_out(
+    client: holdfast.Client, other: holdfast.Client
+) -> None:
     watch = client.watch("a")
     await anext(watch)
     with pytest.raises(TimeoutError):

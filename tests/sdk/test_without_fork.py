@@ -51,7 +51,7 @@ until(lambda: not any(thread.name == "holdfast" for thread in threading.enumerat
     assert (await output_at(agent + service.url, UNTIL + AS_ON_WINDOWS + program)).split() == ["True", "True"]
 
 
-async def test_agent_only_url_is_rejected_without_unix_sockets() -> None:
+async def test_url_with_only_an_agent_is_rejected_on_systems_without_unix_sockets() -> None:
     program = """
 import holdfast.sync
 

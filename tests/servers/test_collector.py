@@ -63,6 +63,6 @@ asyncio.run(main())
 """
 
 
-def test_long_lived_objects_are_frozen_and_still_freed() -> None:
+def test_long_lived_objects_are_frozen_by_the_garbage_collector_but_can_still_be_freed() -> None:
     done = subprocess.run([sys.executable, "-c", PROGRAM], capture_output=True, text=True, timeout=50, check=False)
     assert done.returncode == 0, done.stderr

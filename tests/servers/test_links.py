@@ -178,7 +178,7 @@ async def test_blocked_event_loop_is_not_mistaken_for_silent_peer() -> None:
             assert (len(link.welcomed), link.closed) == (1, 0)
 
 
-async def test_peer_that_never_sends_welcome_is_reconnected(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_link_reconnects_if_the_peer_never_sends_a_welcome_message(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(links, "LINK_DIAL_S", 0.05)
     async with server(lambda connection, kind, request: None) as (address, accepted):
         link = Link(address)
@@ -188,7 +188,7 @@ async def test_peer_that_never_sends_welcome_is_reconnected(monkeypatch: pytest.
     assert [trouble.partition(": ")[2] for trouble in link.troubles] == ["no WELCOME within 0.05 s"]
 
 
-async def test_refusal_is_reported_once_and_backoff_grows_until_welcome(
+async def test_refused_link_is_reported_once_and_backs_off_until_it_is_accepted(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     pauses: list[float] = []

@@ -40,7 +40,7 @@ def test_variables_of_earlier_releases_still_work() -> None:
     assert (found["url"], found["ca"]) == ("holdfast://a", Path("ca.pem"))
 
 
-def test_empty_variable_counts_only_if_setting_may_be_empty() -> None:
+def test_empty_environment_variable_is_ignored_unless_the_setting_may_be_empty() -> None:
     found = configure("router", {}, {"HOLDFAST_ROUTER_HTTP": "", "HOLDFAST_ROUTER_TLS_CERT": ""}).values
     assert (found["http"], found["tls_cert"]) == ("", None)
 
@@ -98,7 +98,7 @@ def test_config_file_may_have_bom_and_crlf(file: Path, saved: str, end: str) -> 
         ('[router]\ntls-cert = ""', "tls-cert of [router] is empty: leave it out"),
     ],
 )
-def test_invalid_config_file_error_explains_fix(file: Path, text: str, said: str) -> None:
+def test_error_for_an_invalid_config_file_explains_the_fix(file: Path, text: str, said: str) -> None:
     file.write_text(text)
     with pytest.raises(SettingError) as refused:
         configure("router", {"config": str(file)}, {})

@@ -10,7 +10,7 @@ from holdfast.servers.settings import SettingError, configure
 from holdfast.servers.telemetry import BUSY_TENANTS, TraceBudget, exporting, standard_ratio
 
 
-def test_busy_tenants_share_common_limit_and_leave_budget_for_quiet_tenant():
+def test_busy_tenants_share_one_limit_that_leaves_room_for_a_quiet_tenant():
     budget, taken = TraceBudget(2), 0
     for tenth in range(300):
         taken += sum(budget.take(tenant, tenth / 10) for tenant in range(5 * BUSY_TENANTS))
@@ -51,7 +51,7 @@ def test_otel_sampler_variables_set_trace_ratio(sampler, argument, ratio):
         ("otlp_endpoint", "http://me:secret@collector", "OTEL_EXPORTER_OTLP_HEADERS"),
     ],
 )
-def test_invalid_telemetry_setting_error_explains_fix(name, value, cure):
+def test_error_for_an_invalid_telemetry_setting_explains_the_fix(name, value, cure):
     with pytest.raises(SettingError, match=cure) as caught:
         configure("router", {name: value}, {})
     assert "secret" not in str(caught.value)

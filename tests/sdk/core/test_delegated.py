@@ -78,7 +78,7 @@ def test_local_grants_use_consecutive_tokens_without_requests(world: World, lock
     assert not world.log
 
 
-def test_idle_hold_is_not_renewed(world: World, lock: Delegated) -> None:
+def test_idle_delegated_lock_is_not_renewed(world: World, lock: Delegated) -> None:
     lock.idle()
     world.pass_time(5_000)
     assert Kind.KEEPALIVE not in world.kinds()
@@ -106,7 +106,7 @@ def test_other_client_acquires_idle_delegated_lock(world: World, lock: Delegated
     assert lock.state() == State.IDLE
 
 
-def test_recalled_hold_in_use_stays_with_its_user(world: World, lock: Delegated, other: Peer) -> None:
+def test_recalled_lock_stays_with_the_caller_that_is_using_it(world: World, lock: Delegated, other: Peer) -> None:
     lock.idle()
     world.pass_time(1_000)
     token = lock.next()
@@ -129,7 +129,7 @@ def test_recalled_hold_in_use_stays_with_its_user(world: World, lock: Delegated,
     assert waiting.believed
 
 
-def test_release_waits_for_pending_settle(world: World, peer: Peer, lock: Delegated) -> None:
+def test_release_waits_for_a_pending_request_to_end_the_delegation(world: World, peer: Peer, lock: Delegated) -> None:
     lock.hold.settle()
     done = lock.release()
     world.flush()
@@ -148,7 +148,7 @@ def test_get_reports_current_user_of_delegated_lock(world: World, lock: Delegate
     assert [holder[0] for holder in holders] == ([lock.hold.token] if is_used else [])
 
 
-def test_steal_with_request_id_that_times_out_during_recall_is_not_definite(world, peer, other):
+def test_stealing_with_a_request_id_has_an_unknown_outcome_if_it_times_out_during_a_recall(world, peer, other):
     Delegated(peer).acquire()
     world.settle()
     peer.cut()
@@ -191,7 +191,9 @@ def test_lost_recall_is_detected_by_next_keepalive(world: World, lock: Delegated
     assert lock.believed
 
 
-def test_late_recall_does_not_affect_settled_hold(world: World, peer: Peer, lock: Delegated, other: Peer) -> None:
+def test_late_recall_does_not_affect_a_lock_that_is_no_longer_delegated(
+    world: World, peer: Peer, lock: Delegated, other: Peer
+) -> None:
     """The recall comes from a leader that was paused just after it wrote the entry."""
     late: list[Event] = []
 
@@ -228,7 +230,7 @@ def test_lost_recall_is_detected_after_election_or_reconnect(
     assert waiting.believed
 
 
-def test_recalled_hold_stops_granting_locally(world: World, lock: Delegated, other: Peer) -> None:
+def test_recalled_lock_is_no_longer_granted_locally(world: World, lock: Delegated, other: Peer) -> None:
     lock.idle()
     lock.hold_recalled = lambda: None  # type: ignore[method-assign]
     other.lock(A).acquire()
@@ -237,7 +239,7 @@ def test_recalled_hold_stops_granting_locally(world: World, lock: Delegated, oth
     assert not lock.hold.has_next
 
 
-def test_hold_of_client_that_ignores_recall_can_be_stolen(
+def test_lock_can_be_stolen_from_a_client_that_ignores_a_recall(
     world: World, peer: Peer, lock: Delegated, other: Peer
 ) -> None:
     lock.hold_recalled = lambda: None  # type: ignore[method-assign]
@@ -250,7 +252,9 @@ def test_hold_of_client_that_ignores_recall_can_be_stolen(
     assert thief.believed
 
 
-def test_handed_over_hold_can_be_released_by_token(world: World, peer: Peer, lock: Delegated, other: Peer) -> None:
+def test_delegated_lock_that_was_left_to_its_caller_can_be_released_by_token(
+    world: World, peer: Peer, lock: Delegated, other: Peer
+) -> None:
     lock.hold.leave_to_its_caller()
     world.settle()
     promise = Promise()
@@ -261,7 +265,7 @@ def test_handed_over_hold_can_be_released_by_token(world: World, peer: Peer, loc
 
 
 @pytest.mark.parametrize("is_recalled", [False, True])
-def test_delegated_hold_survives_save_and_resume(
+def test_delegated_lock_survives_saving_and_resuming_the_client(
     world: World, peer: Peer, lock: Delegated, other: Peer, is_recalled: bool
 ) -> None:
     lock.idle()

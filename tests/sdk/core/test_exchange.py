@@ -65,7 +65,7 @@ def test_operations_are_batched_while_batch_is_in_flight(world: World, peer: Pee
     assert len(peer.sent[-1].kinds) == 9
 
 
-def test_batch_operation_count_is_limited(world: World, peer: Peer) -> None:
+def test_number_of_operations_in_a_batch_is_limited(world: World, peer: Peer) -> None:
     for n in range(OPERATIONS_PER_BATCH_MAX + 1):
         peer.lock(A, wait_ms=0, metadata=b"%d" % n).acquire()
     world.flush()
@@ -111,7 +111,9 @@ def _group(name: str) -> int:
     return GROUPS[slot_of(1, name) % len(GROUPS)]
 
 
-def test_operations_in_flight_are_limited_to_responses_the_group_stores(world: World, peer: Peer) -> None:
+def test_client_has_no_more_operations_in_flight_than_the_group_can_store_responses_for(
+    world: World, peer: Peer
+) -> None:
     stuck = peer.lock(A)
     stuck.acquire()
     world.flush()
@@ -148,7 +150,7 @@ def test_rejected_operation_is_retried_with_same_sequence_number(world: World, p
     assert world.counts()["held"] == 1
 
 
-def test_retry_respects_retry_after(world: World, peer: Peer) -> None:
+def test_client_waits_for_the_retry_after_interval_before_it_retries(world: World, peer: Peer) -> None:
     refuse(world, Code.OVERLOADED, retry_after_ms=1000)
     peer.lock(A).acquire()
     world.settle()
@@ -210,7 +212,7 @@ def test_queued_operations_are_sent_after_permanent_rejection(world: World, peer
 # Timeouts.
 
 
-def test_unsent_acquire_times_out_as_unavailable_without_cancel(world: World, peer: Peer) -> None:
+def test_acquire_that_was_never_sent_raises_unavailable_and_needs_no_cancel_request(world: World, peer: Peer) -> None:
     peer.cut()
     promise = peer.lock(A).acquire()
     world.pass_time(5100)
@@ -221,7 +223,7 @@ def test_unsent_acquire_times_out_as_unavailable_without_cancel(world: World, pe
     assert Kind.CANCEL not in world.kinds()
 
 
-def test_rejected_acquire_times_out_without_cancel(world: World, peer: Peer) -> None:
+def test_rejected_acquire_times_out_without_sending_a_cancel_request(world: World, peer: Peer) -> None:
     refuse(world, Code.UNAVAILABLE, "no quorum")
     promise = peer.lock(A).acquire()
     world.pass_time(5600)
@@ -310,7 +312,7 @@ def test_acquire_cancelled_in_flight_holds_nothing(world: World, peer: Peer) -> 
     assert peer.core.group(1).writes.watermark == peer.core.group(1).writes.next_seq
 
 
-def test_cancel_that_arrives_first_voids_acquire(world: World, peer: Peer) -> None:
+def test_cancel_request_that_overtakes_its_acquire_makes_the_acquire_void(world: World, peer: Peer) -> None:
     lock = peer.lock(A, ttl_ms=60_000)
     lock.acquire()
     world.flush()
@@ -326,7 +328,7 @@ def test_cancel_that_arrives_first_voids_acquire(world: World, peer: Peer) -> No
     assert world.counts()["held"] == 0
 
 
-def test_watermark_does_not_pass_acquire_being_cancelled(world: World, peer: Peer) -> None:
+def test_acquire_is_not_acknowledged_while_it_is_being_cancelled(world: World, peer: Peer) -> None:
     session = peer.session()
     outer = held(peer.lock(A, session=session, reentrant=True))
     inner = peer.lock(A, session=session, reentrant=True)
@@ -390,7 +392,7 @@ def test_waiter_cancelled_during_grant_releases_lock(world: World, peer: Peer, o
     assert world.counts()["held"] == 0
 
 
-def test_reused_lock_ignores_response_to_cancelled_acquire(world: World, peer: Peer, other: Peer) -> None:
+def test_reused_lock_object_ignores_the_response_to_a_cancelled_acquire(world: World, peer: Peer, other: Peer) -> None:
     lock = peer.lock(A, ttl_ms=60_000)
     lock.acquire()
     world.flush()
@@ -426,7 +428,7 @@ def test_wait_times_out_while_disconnected(world: World, peer: Peer, other: Peer
 
 
 @pytest.mark.parametrize("ttl_ms", [1000, 60_000], ids=["its lease ends first", "its lease lives on"])
-def test_try_lock_behind_negative_cache_times_out_while_disconnected(
+def test_try_lock_that_waits_for_a_cache_entry_times_out_while_disconnected(
     world: World, peer: Peer, other: Peer, ttl_ms: int
 ) -> None:
     """The acquire was queued. It must not be retried with a new timeout, whether or not its lease expires."""
@@ -440,7 +442,7 @@ def test_try_lock_behind_negative_cache_times_out_while_disconnected(
     assert isinstance(promise.error, Unavailable)
 
 
-def test_try_lock_with_expired_ticket_acquires_free_lock(world, peer, other):
+def test_try_lock_acquires_a_free_lock_after_its_place_in_the_queue_expired(world, peer, other):
     cached = held(other.lock(A, CACHE_TTL_MS_MAX, renew=False, mode=int(Mode.CACHE)))
     lock = peer.lock(A, ttl_ms=300)
     promise = lock.acquire()
@@ -465,7 +467,9 @@ def test_redirected_try_lock_keeps_original_deadline(world: World, peer: Peer) -
     assert isinstance(promise.error, Unavailable)
 
 
-def test_timed_out_wait_releases_grant_whose_event_was_lost(world: World, peer: Peer, other: Peer) -> None:
+def test_waiter_that_times_out_releases_a_lock_whose_grant_event_was_lost(
+    world: World, peer: Peer, other: Peer
+) -> None:
     session = peer.session()
     first = held(other.lock(A))
     lock = peer.lock(A, wait_ms=1000, session=session)
@@ -479,7 +483,9 @@ def test_timed_out_wait_releases_grant_whose_event_was_lost(world: World, peer: 
     assert held(other.lock(A))
 
 
-def test_ticket_is_queried_when_earlier_copy_was_queued(world: World, peer: Peer, other: Peer) -> None:
+def test_resent_acquire_asks_for_its_status_if_the_first_attempt_was_queued(
+    world: World, peer: Peer, other: Peer
+) -> None:
     """The response and the grant event were sent over a connection that is closed."""
     first = held(other.lock(A))
     lock = peer.lock(A, ttl_ms=600_000, wait_ms=600_000)
@@ -497,7 +503,9 @@ def test_ticket_is_queried_when_earlier_copy_was_queued(world: World, peer: Peer
 
 
 @pytest.mark.parametrize("how", ["reconnect", "election", "the same leader"])
-def test_tickets_are_queried_when_events_may_have_been_lost(world: World, peer: Peer, other: Peer, how: str) -> None:
+def test_waiters_ask_for_their_status_when_events_may_have_been_lost(
+    world: World, peer: Peer, other: Peer, how: str
+) -> None:
     first = held(other.lock(A))
     lock = peer.lock(A, wait_ms=60_000)
     lock.acquire()
@@ -522,7 +530,9 @@ def test_tickets_are_queried_when_events_may_have_been_lost(world: World, peer: 
     assert lock.state() == State.HELD
 
 
-def test_grant_event_before_queued_response_is_applied(world: World, peer: Peer, other: Peer) -> None:
+def test_grant_is_applied_even_if_it_arrives_before_the_response_that_the_acquire_was_queued(
+    world: World, peer: Peer, other: Peer
+) -> None:
     world.pass_time(20)  # Otherwise the recent leader announcement triggers a ticket query.
     first = held(other.lock(A))
     lock = peer.lock(A, wait_ms=60_000)
@@ -578,7 +588,7 @@ def test_registration_is_retried(world: World) -> None:
     assert lock.state() == State.HELD
 
 
-def test_forgotten_client_registers_again(world: World, peer: Peer) -> None:
+def test_client_registers_again_after_the_group_has_forgotten_it(world: World, peer: Peer) -> None:
     before = peer.core.group(1).writes.client
     world.step(CLIENT_IDLE_MS + 1000)
     lock = peer.lock(A)
@@ -628,7 +638,7 @@ def test_cancel_from_old_registration_does_not_cancel_new_acquire(world: World, 
 # Slots.
 
 
-def test_operation_follows_slot_to_another_group(world: World) -> None:
+def test_operation_follows_its_hash_slot_to_another_shard_group(world: World) -> None:
     peer = world.peer()
     other_way = b"".join(GROUPS[(slot + 1) % len(GROUPS)].to_bytes(2, "little") for slot in range(SLOTS))
     peer.core.message(Msg.TABLE, 0, 0, encode(SlotTable(2, other_way)))
@@ -655,7 +665,7 @@ def test_older_slot_table_is_ignored(world: World, peer: Peer) -> None:
 # Sessions.
 
 
-def test_session_opens_lease_with_first_acquire_in_group(world: World, peer: Peer) -> None:
+def test_session_opens_a_lease_in_a_shard_group_with_its_first_acquire_there(world: World, peer: Peer) -> None:
     session = peer.session()
     for name in (A, B, C):
         peer.lock(name, session=session).acquire()
@@ -673,7 +683,7 @@ def test_empty_session_is_not_renewed(world: World, peer: Peer) -> None:
     assert session.losses == []
 
 
-def test_session_part_is_reopened_when_acquired_while_ending(world: World, peer: Peer) -> None:
+def test_acquire_reopens_a_session_in_a_group_where_it_is_ending(world: World, peer: Peer) -> None:
     session = peer.session(ttl_ms=3000)
     held(peer.lock(A, session=session)).release()
     world.settle()
@@ -688,7 +698,7 @@ def test_session_part_is_reopened_when_acquired_while_ending(world: World, peer:
     assert lock.believed
 
 
-def test_session_part_reopens_after_end_was_rejected_for_longer_than_ttl(world: World, peer: Peer) -> None:
+def test_session_reopens_in_a_group_that_refused_to_end_it_for_longer_than_the_ttl(world: World, peer: Peer) -> None:
     """A group without a leader keeps the lease, and would refuse to open another one."""
     session = peer.session(ttl_ms=3000)
     held(peer.lock(A, session=session)).release()
@@ -738,7 +748,7 @@ def test_acquire_in_flight_holds_nothing_after_session_ends(world: World, peer: 
     assert world.counts()["held"] == 0
 
 
-def test_session_cannot_acquire_name_twice_unless_reentrant(world: World, peer: Peer) -> None:
+def test_session_cannot_acquire_a_lock_twice_unless_it_is_reentrant(world: World, peer: Peer) -> None:
     session = peer.session()
     held(peer.lock(A, session=session))
     again = peer.lock(A, session=session).acquire()

@@ -32,7 +32,9 @@ def arrive(peer: Peer) -> None:
         peer.world.deliver_up(peer)
 
 
-def test_reopened_session_part_does_not_inherit_change_number(world: World, peer: Peer, other: Peer) -> None:
+def test_session_reopened_in_a_group_does_not_inherit_the_old_change_counter(
+    world: World, peer: Peer, other: Peer
+) -> None:
     session = peer.session(TTL)
     first = held(other.lock(A, TTL))
     one = peer.lock(A, wait_ms=60_000, session=session)
@@ -60,7 +62,7 @@ def test_reopened_session_part_does_not_inherit_change_number(world: World, peer
         world.check()
 
 
-def test_fetch_of_holds_does_not_validate_later_keepalive(world: World, peer: Peer, other: Peer) -> None:
+def test_fetching_the_held_locks_does_not_vouch_for_a_later_keepalive(world: World, peer: Peer, other: Peer) -> None:
     session = peer.session(TTL)
     one = held(peer.lock(A, session=session))
     held(peer.lock(B, session=session))
@@ -86,7 +88,7 @@ def test_fetch_of_holds_does_not_validate_later_keepalive(world: World, peer: Pe
     assert one.hold.until_ms <= told
 
 
-def test_fetch_of_holds_does_not_release_reentrant_acquire_in_flight(world: World, peer: Peer) -> None:
+def test_fetching_the_held_locks_does_not_undo_a_reentrant_acquire_in_flight(world: World, peer: Peer) -> None:
     session = peer.session(TTL)
     first = held(peer.lock(A, session=session, reentrant=True))
     assert first.hold.lease is not None
@@ -101,7 +103,9 @@ def test_fetch_of_holds_does_not_release_reentrant_acquire_in_flight(world: Worl
     world.check()
 
 
-def test_fetch_of_holds_detects_lock_acquired_and_lost_meanwhile(world: World, peer: Peer, other: Peer) -> None:
+def test_fetching_the_held_locks_detects_one_that_was_acquired_and_lost_meanwhile(
+    world: World, peer: Peer, other: Peer
+) -> None:
     session = peer.session(TTL)
     part = held(peer.lock(A, session=session)).hold.lease
     assert part is not None
@@ -120,7 +124,9 @@ def test_fetch_of_holds_detects_lock_acquired_and_lost_meanwhile(world: World, p
 
 
 @pytest.mark.parametrize("told", ["by event", "by a look at the holds"])
-def test_grant_that_arrives_after_its_loss_raises_lock_lost(world: World, peer: Peer, other: Peer, told: str) -> None:
+def test_acquire_raises_lock_lost_if_the_loss_is_reported_before_the_grant(
+    world: World, peer: Peer, other: Peer, told: str
+) -> None:
     session = peer.session(TTL)
     part = held(peer.lock(A, session=session)).hold.lease
     assert part is not None
@@ -144,7 +150,7 @@ def test_grant_that_arrives_after_its_loss_raises_lock_lost(world: World, peer: 
 
 
 @pytest.mark.parametrize("losses_listed", [1000, 3])
-def test_unlisted_holds_are_lost_when_loss_list_is_truncated(
+def test_locks_not_listed_as_held_count_as_lost_when_the_list_of_losses_is_truncated(
     world: World, peer: Peer, other: Peer, monkeypatch: pytest.MonkeyPatch, losses_listed: int
 ) -> None:
     monkeypatch.setattr("holdfast_shard.machine.lease_table.REMEMBERED_MAX", losses_listed)
@@ -187,7 +193,7 @@ def test_closing_fails_calls_waiting_for_retry(world: World, peer: Peer) -> None
     assert isinstance(get.error, ClientClosed)
 
 
-def test_ending_session_times_out_when_open_has_no_response(world: World, peer: Peer) -> None:
+def test_ending_a_session_times_out_if_the_request_to_open_it_got_no_response(world: World, peer: Peer) -> None:
     session = peer.session(TTL)
     asked = peer.lock(A, session=session).acquire()
     for _ in range(300):
@@ -238,14 +244,16 @@ def ending(world: World, peer: Peer) -> tuple[Session, Promise]:
     return session, asked
 
 
-def test_closing_fails_acquire_waiting_for_session_part_to_end(world: World, peer: Peer) -> None:
+def test_closing_the_client_fails_an_acquire_that_waits_for_its_session_to_end_in_a_group(
+    world: World, peer: Peer
+) -> None:
     _, asked = ending(world, peer)
     peer.core.release_all()
     peer.core.close()
     assert isinstance(asked.error, ClientClosed)
 
 
-def test_session_part_is_not_reopened_while_client_closes(world: World, peer: Peer) -> None:
+def test_session_is_not_reopened_in_a_group_while_the_client_closes(world: World, peer: Peer) -> None:
     _, asked = ending(world, peer)
     peer.core.release_all()
     world.settle()
@@ -254,7 +262,7 @@ def test_session_part_is_not_reopened_while_client_closes(world: World, peer: Pe
     assert world.leaders[1].machine.counts()["held"] == 0
 
 
-def test_ending_session_completes_while_part_is_already_ending(world: World, peer: Peer) -> None:
+def test_session_can_be_ended_while_it_is_already_ending_in_one_group(world: World, peer: Peer) -> None:
     session, asked = ending(world, peer)
     ended = Promise()
     session.core.end(ended)
@@ -265,7 +273,9 @@ def test_ending_session_completes_while_part_is_already_ending(world: World, pee
 
 
 @pytest.mark.parametrize("code", [Code.UNAVAILABLE, Code.OUTCOME_UNKNOWN])
-def test_acquire_waiting_for_session_part_to_end_times_out(world: World, peer: Peer, code: Code) -> None:
+def test_acquire_times_out_while_waiting_for_its_session_to_end_in_a_group(
+    world: World, peer: Peer, code: Code
+) -> None:
     world.refuse = lambda group, kinds: Refusal(code, "no leader") if Kind.END in kinds else None
     session, asked = ending(world, peer)
     world.pass_time(3 * TTL)
@@ -275,7 +285,7 @@ def test_acquire_waiting_for_session_part_to_end_times_out(world: World, peer: P
     assert held(peer.lock(B, session=session))
 
 
-def test_ending_and_reopening_session_part_share_one_timeout(world: World, peer: Peer) -> None:
+def test_one_timeout_covers_both_ending_and_reopening_a_session_in_a_group(world: World, peer: Peer) -> None:
     refused = {Kind.END}
     world.refuse = lambda group, kinds: Refusal(Code.UNAVAILABLE, "no leader") if refused & set(kinds) else None
     _, asked = ending(world, peer)
@@ -301,7 +311,7 @@ def test_redirected_manual_renewal_completes(world: World, peer: Peer) -> None:
     assert renewed.error is None
 
 
-def test_redirected_fetch_of_holds_keeps_lock(world: World, peer: Peer) -> None:
+def test_lock_is_kept_when_the_request_to_fetch_held_locks_is_redirected(world: World, peer: Peer) -> None:
     lock = held(peer.lock(A, TTL))
     moved_once(world)
     assert lock.hold.lease is not None
@@ -347,13 +357,17 @@ def answered_late(world: World, peer: Peer, lock: Lock, meanwhile: Callable[[], 
     world.settle()
 
 
-def test_waiter_with_late_response_detects_missed_grant(world: World, peer: Peer, other: Peer) -> None:
+def test_waiter_whose_response_arrives_late_detects_the_grant_that_it_missed(
+    world: World, peer: Peer, other: Peer
+) -> None:
     holder, waiter = held(other.lock(A, HOUR)), peer.lock(A, HOUR, wait_ms=HOUR)
     answered_late(world, peer, waiter, holder.release)
     assert waiter.state() == State.HELD
 
 
-def test_holder_with_late_response_detects_missed_steal(world: World, peer: Peer, other: Peer) -> None:
+def test_holder_whose_response_arrives_late_detects_that_its_lock_was_stolen(
+    world: World, peer: Peer, other: Peer
+) -> None:
     robbed, thief = peer.lock(A, HOUR), other.lock(A, HOUR, wait_ms=HOUR, steal=True)
     answered_late(world, peer, robbed, thief.acquire)
     assert robbed.losses == [Reason.STOLEN]

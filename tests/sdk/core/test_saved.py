@@ -68,7 +68,9 @@ def test_resumed_waiter_keeps_queue_position(world: World, peer: Peer, other: Pe
     assert later.state() == State.WAITING
 
 
-def test_resumed_waiter_requeues_if_ticket_expired_before_reconnect(world: World, peer: Peer, other: Peer) -> None:
+def test_resumed_waiter_queues_again_if_its_place_expired_before_it_reconnected(
+    world: World, peer: Peer, other: Peer
+) -> None:
     first = held(other.lock(A))
     waiting = peer.lock(A, ttl_ms=1_000, wait_ms=60_000)
     waiting.acquire()
@@ -81,7 +83,9 @@ def test_resumed_waiter_requeues_if_ticket_expired_before_reconnect(world: World
     assert waiting.believed
 
 
-def test_resumed_steal_that_times_out_is_not_definite(world: World, peer: Peer, other: Peer) -> None:
+def test_resumed_attempt_to_steal_a_lock_has_an_unknown_outcome_if_it_times_out(
+    world: World, peer: Peer, other: Peer
+) -> None:
     held(other.lock(A, ttl_ms=600_000))
     thief = peer.lock(A, wait_ms=5_000, steal=True)
     thief.acquire()

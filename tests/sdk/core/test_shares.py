@@ -25,7 +25,9 @@ def asked(world: World, kind: Kind = Kind.ACQUIRE) -> int:
 
 
 @pytest.mark.parametrize("wait_ms", [0, 60_000])
-def test_acquire_succeeds_when_quota_share_arrives_in_time(world: World, peer: Peer, wait_ms: int) -> None:
+def test_acquire_succeeds_if_the_group_gets_its_share_of_the_quota_in_time(
+    world: World, peer: Peer, wait_ms: int
+) -> None:
     allot(world, 2, held=0)
     lock = peer.lock("a", wait_ms=wait_ms)
     promise = lock.acquire()
@@ -56,7 +58,7 @@ def test_quota_errors_use_names_of_quota_settings() -> None:
     assert named - service == set(Quotas.__struct_fields__) - {"rate", "burst", "in_flight"}
 
 
-def test_quota_retries_stop_at_wait_deadline(world: World, peer: Peer) -> None:
+def test_retries_after_a_quota_error_stop_at_the_wait_deadline(world: World, peer: Peer) -> None:
     allot(world, 2, held=0)
     before = asked(world)
     promise = peer.lock("a", wait_ms=100).acquire()
@@ -78,7 +80,7 @@ def test_ttl_and_metadata_limits_fail_without_retry(
     assert promise.error.limit == next(iter(limit.values()))
 
 
-def test_waiter_rejected_for_quota_at_grant_retries(world: World, peer: Peer, other: Peer) -> None:
+def test_waiter_retries_if_the_quota_is_exceeded_when_its_turn_comes(world: World, peer: Peer, other: Peer) -> None:
     first, second = held(other.lock("a")), held(other.lock("b"))
     lock = peer.lock("a", wait_ms=60_000)
     lock.acquire()
@@ -141,7 +143,9 @@ def test_session_can_close_while_waiting_for_quota(world: World, peer: Peer) -> 
 
 @pytest.mark.parametrize("quota", ["waiters", "waiters_per_lock"])
 @pytest.mark.parametrize(("request_id", "definite"), [(b"", True), (bytes(range(16)), False)])
-def test_rejected_steal_is_definite_unless_it_has_request_id(world, peer, other, quota, request_id, definite):
+def test_rejected_attempt_to_steal_a_lock_is_a_definite_failure_unless_it_has_a_request_id(
+    world, peer, other, quota, request_id, definite
+):
     peer.lock("a", 60_000).acquire()
     world.settle()
     allot(world, 2, **{quota: 0})

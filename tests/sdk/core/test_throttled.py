@@ -40,7 +40,7 @@ def raised(promise: Promise) -> BaseException | None:
     return promise.error
 
 
-def test_lease_validity_starts_at_retry_after_throttling(world: World, peer: Peer) -> None:
+def test_lease_of_a_throttled_acquire_is_measured_from_the_retry(world: World, peer: Peer) -> None:
     throttle(world, 3000, times=1)
     lock = peer.lock(A, ttl_ms=2000, renew=False)
     lock.acquire()
@@ -52,7 +52,7 @@ def test_lease_validity_starts_at_retry_after_throttling(world: World, peer: Pee
     assert not lock.believed
 
 
-def test_cancel_after_batch_split_affects_only_its_own_acquire(world: World, peer: Peer) -> None:
+def test_cancelling_one_acquire_of_a_split_batch_does_not_affect_the_others(world: World, peer: Peer) -> None:
     given_back, others = held(peer.lock(A)), [peer.lock(B), peer.lock(C)]
     throttle(world, 300, times=1)
     given_back.release()
@@ -66,7 +66,7 @@ def test_cancel_after_batch_split_affects_only_its_own_acquire(world: World, pee
     world.check()
 
 
-def test_throttled_try_lock_succeeds_after_retry_after(world: World, peer: Peer) -> None:
+def test_throttled_try_lock_succeeds_after_the_retry_delay(world: World, peer: Peer) -> None:
     refused = throttle(world, 200, times=1)
     lock = peer.lock(A)
     promise = lock.acquire()
@@ -130,7 +130,9 @@ def test_release_does_not_inherit_deadline_of_old_batch(world: World, peer: Peer
     assert [promise.done() for promise in let_go] == [True, False]
 
 
-def test_throttling_delays_ending_other_sessions_but_not_own(world: World, peer: Peer) -> None:
+def test_throttling_delays_ending_the_sessions_of_other_clients_but_not_the_clients_own(
+    world: World, peer: Peer
+) -> None:
     session = peer.session()
     held(peer.lock(A, session=session))
     throttle(world, 1000, times=1)
@@ -148,7 +150,7 @@ def test_throttling_delays_ending_other_sessions_but_not_own(world: World, peer:
     assert others.done()
 
 
-def test_router_ends_callers_sessions_by_id_with_priority(world: World, peer: Peer) -> None:
+def test_router_has_priority_when_it_ends_a_session_by_id_for_a_caller(world: World, peer: Peer) -> None:
     peer.core.vouched = True
     throttle(world, 1000, times=1, code=Code.OVERLOADED)
     peer.lock(C).acquire()
@@ -191,7 +193,7 @@ def test_releases_queued_with_acquires_bypass_throttling(world: World, peer: Pee
     assert peer.core.groups[1].writes.watermark == peer.core.groups[1].writes.next_seq
 
 
-def test_throttled_is_raised_immediately_if_retry_after_exceeds_timeout(world: World) -> None:
+def test_call_raises_throttled_at_once_if_the_retry_delay_exceeds_its_timeout(world: World) -> None:
     peer = world.peer(timeout_ms=1000).register()
     throttle(world, 3000)
     began = world.now_ms
@@ -274,7 +276,7 @@ def test_throttled_registration_is_retried_or_reported_to_callers(world: World) 
     assert isinstance(raised(promise), Throttled)
 
 
-def test_reads_are_throttled_but_ticket_queries_are_not(world: World, peer: Peer) -> None:
+def test_reads_are_throttled_but_status_queries_of_waiters_are_not(world: World, peer: Peer) -> None:
     holder = held(peer.lock(A))
     other = world.peer().register()
     waiting = other.lock(A, wait_ms=60_000)
@@ -295,7 +297,7 @@ def test_reads_are_throttled_but_ticket_queries_are_not(world: World, peer: Peer
     assert isinstance(raised(promise), Throttled)
 
 
-def test_possibly_applied_batch_is_never_reported_as_throttled(world: World) -> None:
+def test_batch_that_may_have_been_applied_is_never_reported_as_throttled(world: World) -> None:
     peer = world.peer(timeout_ms=1000).register()
     lock = held(peer.lock(A))
     released = lock.release()

@@ -30,7 +30,7 @@ def test_lease_validity_starts_before_acquire_is_sent(world: World, peer: Peer) 
     assert lock.hold.until_ms == pytest.approx(sent + SHARE)
 
 
-def test_lease_validity_after_retry_starts_at_first_send(world: World, peer: Peer) -> None:
+def test_lease_of_a_resent_acquire_is_measured_from_the_first_attempt(world: World, peer: Peer) -> None:
     lock = peer.lock("a", TTL)
     lock.acquire()
     world.flush()
@@ -60,7 +60,7 @@ def test_grant_does_not_extend_lease(world: World, peer: Peer, other: Peer) -> N
     assert lock.hold.until_ms == before
 
 
-def test_lease_is_invalid_after_suspend_before_timers_fire(world: World, peer: Peer) -> None:
+def test_lease_is_invalid_after_a_system_suspend_even_before_any_timer_fires(world: World, peer: Peer) -> None:
     lock = held(peer.lock("a", TTL))
     world.now_ms += 60_000
     assert not lock.believed
@@ -88,7 +88,9 @@ def test_unrenewed_lock_is_lost_when_lease_expires(world: World, peer: Peer) -> 
     assert Kind.KEEPALIVE not in world.kinds()
 
 
-def test_lost_steal_event_is_detected_before_lease_is_extended(world: World, peer: Peer, other: Peer) -> None:
+def test_holder_that_missed_the_event_learns_that_its_lock_was_stolen_before_extending_the_lease(
+    world: World, peer: Peer, other: Peer
+) -> None:
     lock = held(peer.lock("a", TTL))
     world.lose_event = lambda event: event.kind == EventKind.LOST
     told = lock.hold.until_ms
@@ -127,7 +129,7 @@ class SessionOfTwo:
         self.b = held(peer.lock(self.name_b, session=self.session))
 
 
-def test_gap_in_events_triggers_immediate_fetch(world: World, peer: Peer, other: Peer) -> None:
+def test_gap_in_the_events_makes_the_client_fetch_its_held_locks_at_once(world: World, peer: Peer, other: Peer) -> None:
     """Once the later event is recorded, no keepalive would report CHANGED for the earlier one."""
     two = SessionOfTwo(peer)
     world.lose_event = lambda event: event.kind == EventKind.LOST and event.name == two.name_a
@@ -150,7 +152,9 @@ def test_negative_cache_entry_is_recalled_for_acquire(world: World, peer: Peer, 
     assert lock.state() == State.HELD
 
 
-def test_changed_holds_are_fetched_before_lease_is_extended(world: World, peer: Peer, other: Peer) -> None:
+def test_client_fetches_its_held_locks_before_extending_the_lease_if_they_have_changed(
+    world: World, peer: Peer, other: Peer
+) -> None:
     two = SessionOfTwo(peer)
     world.lose_event = lambda event: event.kind == EventKind.LOST
     other.lock(two.name_a, TTL, wait_ms=60_000, steal=True).acquire()
@@ -207,7 +211,9 @@ def test_missed_grant_is_detected_by_keepalive(world: World, peer: Peer, other: 
     assert lock.believed
 
 
-def test_missed_grant_that_was_stolen_is_released_when_detected(world: World, peer: Peer, other: Peer) -> None:
+def test_lock_that_was_granted_and_stolen_unnoticed_is_released_once_the_client_finds_out(
+    world: World, peer: Peer, other: Peer
+) -> None:
     """Otherwise the lock would stay held until its deadline and count against the client's quota."""
     first = held(other.lock("a", TTL))
     lock = peer.lock("a", TTL, wait_ms=60_000)
@@ -285,7 +291,7 @@ def test_renewal_delay_is_bounded_and_differs_between_clients(every_ms: int) -> 
     assert len(moments) == 8
 
 
-def test_renewal_times_differ_for_large_client_numbers() -> None:
+def test_renewal_times_differ_even_between_clients_with_large_ids() -> None:
     """Groups derive the first client number from a shifted timestamp, so real numbers are large."""
     first = 219_715_200 << 14
     moments = {renewed_together(0, 28_800_000, first + client) for client in range(500)}
@@ -306,7 +312,7 @@ def test_one_keepalive_renews_all_locks_of_a_session_in_a_group(world: World, pe
     assert all(lock.believed for lock in locks)
 
 
-def test_session_with_long_ttl_is_renewed_while_group_remembers_losses(world: World, peer: Peer) -> None:
+def test_session_with_a_long_ttl_is_renewed_before_the_group_forgets_its_lost_locks(world: World, peer: Peer) -> None:
     session = peer.session(3_600_000)
     held(peer.lock("a", session=session))
     world.log.clear()

@@ -83,7 +83,7 @@ def taken(watch: Watch) -> dict[str, list[int]]:
     return changed
 
 
-def test_read_result_does_not_override_newer_push(core: Core) -> None:
+def test_read_result_does_not_override_a_newer_pushed_update(core: Core) -> None:
     watch = begun(core, "a", prefix=False)
     core.tell(held("a", 5))
     core.answer(0, held("a", 4))
@@ -92,14 +92,14 @@ def test_read_result_does_not_override_newer_push(core: Core) -> None:
     assert taken(watch) == {"a": [6]}
 
 
-def test_list_page_applies_only_to_names_not_pushed_meanwhile(core: Core) -> None:
+def test_page_of_a_listing_does_not_override_updates_pushed_meanwhile(core: Core) -> None:
     watch = begun(core, "", prefix=True)
     core.tell(held("a", 5), LockView("b", 0, 0, []))
     core.answer(0, LockPage([held("a", 4), held("b", 3), held("c", 2)], ""))
     assert taken(watch) == {"a": [5], "c": [2]}
 
 
-def test_name_missing_from_reread_is_reported_free(core: Core) -> None:
+def test_lock_that_is_missing_when_the_state_is_read_again_is_reported_free(core: Core) -> None:
     watch = begun(core, "", prefix=True)
     core.answer(0, LockPage([held("a", 4), held("b", 3)], ""))
     assert taken(watch) == {"a": [4], "b": [3]}
@@ -122,7 +122,7 @@ def test_router_ends_only_the_watch_whose_changes_pile_up(core: Core, monkeypatc
     assert isinstance(waiter.error, Overloaded)
 
 
-def test_only_latest_reread_is_applied(core: Core) -> None:
+def test_only_the_latest_result_is_applied_when_the_state_is_read_repeatedly(core: Core) -> None:
     watch = begun(core, "a", prefix=False)
     core.tell(fresh=True)
     core.answer(1, held("a", 5))

@@ -61,7 +61,7 @@ def test_cancelled_write_is_left_out_of_a_refused_batch(world: World, peer: Peer
     assert peer.core.is_settled
 
 
-def test_cancelled_write_that_has_not_left_is_never_sent(world: World, peer: Peer) -> None:
+def test_write_cancelled_before_sending_is_never_sent(world: World, peer: Peer) -> None:
     write(peer, Kind.MARK).drop()
     world.settle()
     assert (world.log, peer.core.is_settled, peer.core.group(1).writes.order.lines) == ([], True, {})
@@ -106,7 +106,9 @@ def test_priority_operations_do_not_overtake_an_abandoned_offer(world: World, pe
     assert [(kind, name) for _, kind, name in world.log] == expected
 
 
-def test_break_that_timed_out_does_not_break_the_clients_next_hold(world: World, peer: Peer) -> None:
+def test_forced_release_that_timed_out_does_not_release_a_lock_the_client_acquires_later(
+    world: World, peer: Peer
+) -> None:
     Call(peer.core, Promise(), int(Kind.FORCE), NAME, options=Options(now=True))
     lose_requests(peer)
     world.pass_time(5100)
@@ -139,14 +141,14 @@ def test_concurrent_writes_to_one_name_share_batches(world: World, peer: Peer) -
     assert (len(world.copies), value_of(peer)) == (2, b"1499")
 
 
-def test_withdrawal_without_a_token_is_marked_as_refusable(world: World, peer: Peer) -> None:
+def test_withdrawing_an_offer_without_a_token_is_marked_as_safe_to_refuse(world: World, peer: Peer) -> None:
     write(peer, Kind.WITHDRAW)
     write(peer, Kind.WITHDRAW, OTHER, token=7)
     world.flush()
     assert peer.sent[0].leases == [REFUSABLE, 0]
 
 
-def test_keepalives_pass_a_window_of_delayed_batches(world: World, peer: Peer) -> None:
+def test_keepalives_are_sent_even_when_delayed_batches_fill_the_send_window(world: World, peer: Peer) -> None:
     lock, delayed = held(peer.lock(NAME, ttl_ms=300)), []
     for step in range(100):
         Call(peer.core, Promise(), int(Kind.RELEASE), OTHER, step + 1)

@@ -58,7 +58,7 @@ def test_successor_revokes_the_write_of_a_stopped_holder(path: Path, point: str)
     assert sorted(os.listdir(path.parent)) == [".total.fence", "total"]
 
 
-def test_third_holder_passes_two_stopped_writers(path: Path) -> None:
+def test_third_holder_can_write_while_two_earlier_writers_are_stopped(path: Path) -> None:
     with ExitStack() as stack:
         stopped = []
         for token in (1, 2):
@@ -71,7 +71,7 @@ def test_third_holder_passes_two_stopped_writers(path: Path) -> None:
     assert sorted(os.listdir(path.parent)) == [".total.fence", "total"]
 
 
-def test_same_token_waits_for_a_write_in_progress(path: Path) -> None:
+def test_writer_with_the_same_token_waits_for_a_write_in_progress(path: Path) -> None:
     with stopped_write(path, "first", 1) as first:
         assert first.wait() is None
         with pytest.raises(files.GuardTimeout), files.guard(path, 1, wait=0.02):
@@ -148,7 +148,7 @@ def test_processes_that_mix_guards_and_writes_lose_no_update(path: Path) -> None
     assert (path.read_text(), other.read_text()) == ("300", "399")
 
 
-async def test_every_wait_for_a_stopped_block_has_a_deadline(path: Path) -> None:
+async def test_every_wait_for_a_process_stopped_inside_a_guard_has_a_deadline(path: Path) -> None:
     def hold() -> None:
         with files.guard(path, 1):
             stop()
@@ -183,7 +183,9 @@ async def test_guard_works_while_the_default_executor_is_full(path: Path) -> Non
     await busy
 
 
-async def test_task_does_not_wait_for_the_disk_on_its_loop(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_asyncio_task_does_not_block_its_event_loop_on_disk_io(
+    path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     threads = set()
     monkeypatch.setattr(os, "fsync", lambda descriptor: threads.add(threading.current_thread()))
     async with files.guard(path, 1):
@@ -191,7 +193,7 @@ async def test_task_does_not_wait_for_the_disk_on_its_loop(path: Path, monkeypat
         assert threading.current_thread() not in threads
 
 
-def test_exception_at_the_entry_of_exit_releases_the_guard(path: Path) -> None:
+def test_guard_is_released_if_an_exception_interrupts_the_start_of_its_exit_method(path: Path) -> None:
     def interrupt(frame, event, argument) -> None:
         if frame.f_code is files.Guard.__exit__.__code__:
             raise KeyboardInterrupt
@@ -247,7 +249,7 @@ def test_child_does_not_keep_the_guard_of_a_killed_parent(path: Path, uses_exec:
 
 
 @pytest.mark.long
-def test_version_0_4_0_and_this_one_exclude_each_other(path: Path, tmp_path: Path) -> None:
+def test_guards_of_version_0_4_0_and_of_the_current_version_exclude_each_other(path: Path, tmp_path: Path) -> None:
     program = """if True:
         import sys
         from holdfast.fencing import files

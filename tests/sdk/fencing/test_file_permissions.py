@@ -90,7 +90,7 @@ def test_second_user_revokes_the_write_of_a_stopped_user(folder: Path) -> None:
 
 
 @as_root
-def test_write_by_root_leaves_file_and_guard_to_the_owner(folder: Path) -> None:
+def test_write_by_root_does_not_change_the_owner_of_the_file_or_its_guard(folder: Path) -> None:
     folder.chmod(0o755)
     path = make(folder / "report", 0o4750)
     files.write(path, "root", 1)
@@ -166,7 +166,7 @@ def test_write_keeps_extended_attributes_and_inherits_no_acl(tmp_path: Path) -> 
     assert ACL not in os.listxattr(path)
 
 
-def test_draft_of_a_private_file_is_never_readable_by_others(tmp_path: Path) -> None:
+def test_temporary_copy_of_a_private_file_is_never_readable_by_others(tmp_path: Path) -> None:
     path = tmp_path / "secret"
     path.touch(0o600)
     with forked(interrupted(partial(files.write, path, "new", 1), "after write", stop)) as writer:
@@ -174,7 +174,7 @@ def test_draft_of_a_private_file_is_never_readable_by_others(tmp_path: Path) -> 
         assert [permissions(draft)[2] for draft in tmp_path.glob(".secret.*.new")] == [0o600]
 
 
-def test_file_behind_a_linked_guard_file_keeps_its_mode(tmp_path: Path) -> None:
+def test_target_of_a_symlinked_guard_file_keeps_its_mode(tmp_path: Path) -> None:
     tmp_path.chmod(0o777)
     (tmp_path / "private").touch(0o600)
     (tmp_path / ".report.fence").symlink_to("private")

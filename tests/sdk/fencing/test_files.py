@@ -129,7 +129,7 @@ async def test_cancelled_wait_does_not_keep_guard(path: Path) -> None:
         pass
 
 
-def test_task_started_in_block_keeps_guard_after_block_ends(path: Path) -> None:
+def test_task_started_inside_a_guard_keeps_the_guard_after_the_with_block_ends(path: Path) -> None:
     inner = files.guard(path, 1)
     with files.guard(path, 1):
         context = contextvars.copy_context()

@@ -85,7 +85,7 @@ def test_next_holder_waits_for_open_fenced_transaction(connect: Callable[[], Ses
 
 
 @pytest.mark.parametrize("level", LEVELS)
-def test_transaction_started_before_next_holder_is_rejected_at_its_fence(
+def test_transaction_that_began_before_the_next_holder_is_rejected_when_it_calls_fence(
     connect: Callable[[], Session], level: str
 ) -> None:
     old, new = connect(), connect()
@@ -219,7 +219,7 @@ def test_fence_accepts_untyped_parameters(connect: Callable[[], Session]) -> Non
     session("EXECUTE fence('total', 5)")
 
 
-def test_cleanup_up_to_future_date_is_rejected(connect: Callable[[], Session]) -> None:
+def test_cleanup_with_a_cutoff_date_in_the_future_is_rejected(connect: Callable[[], Session]) -> None:
     with pytest.raises(Refused, match="needs a day in the past"):
         connect()("SELECT holdfast_fence_clean(now() + interval '1 day')")
 

@@ -113,7 +113,7 @@ def test_resources_do_not_wait_for_each_other_after_truncate(connect, owner):
 
 
 @pytest.mark.parametrize("with_data", [False, True], ids=["schema only", "with data"])
-def test_restored_dump_works_without_create(url, owner, new_database, with_data):
+def test_restored_dump_works_without_reinstalling(url, owner, new_database, with_data):
     postgresql.create(owner)
     postgresql.commit_token(owner, "total", 100)
     restored = new_database()
@@ -124,7 +124,7 @@ def test_restored_dump_works_without_create(url, owner, new_database, with_data)
         assert_fences(connection, 101 if with_data else 5)
 
 
-def test_create_repairs_renamed_schema(owner):
+def test_installing_again_repairs_a_renamed_schema(owner):
     postgresql.create(owner)
     postgresql.commit_token(owner, "total", 6)
     owner.execute('ALTER SCHEMA public RENAME TO "New Name"; SET search_path = "New Name"')
@@ -140,20 +140,20 @@ def test_temporary_table_does_not_hide_tokens(owner):
     assert owner.execute("SELECT token FROM public.holdfast_fences WHERE resource = 'total'").fetchone() == (6,)
 
 
-def test_create_leaves_search_path_of_transaction_unchanged(owner):
+def test_installing_leaves_the_search_path_of_the_transaction_unchanged(owner):
     with owner.transaction():
         postgresql.create(owner)
         assert owner.execute("SHOW search_path").fetchone() == ('"$user", public',)
 
 
 @pytest.mark.parametrize("path", ["pg_temp", "missing"])
-def test_create_without_permanent_schema_is_refused(owner, path):
+def test_installing_without_a_permanent_schema_is_refused(owner, path):
     owner.execute(f"SET search_path = {path}")
     with pytest.raises(psycopg.errors.InvalidSchemaName, match="needs a permanent schema"):
         postgresql.create(owner)
 
 
-def test_second_token_table_is_rejected_with_hint_to_share(connect, owner):
+def test_second_token_table_is_rejected_with_a_hint_to_share_the_first(connect, owner):
     web, worker = connect("web"), connect("worker")
     postgresql.create(web)
     postgresql.commit_token(web, "total", 6)
@@ -168,7 +168,7 @@ def test_second_token_table_is_rejected_with_hint_to_share(connect, owner):
     assert schemas_with_table(owner) == ["web"]
 
 
-def test_role_with_own_schema_uses_table_in_public(url, connect, owner, capsys):
+def test_role_with_its_own_schema_uses_the_table_in_the_public_schema(url, connect, owner, capsys):
     postgresql.create(owner)
     owner.execute(GRANT)
     postgresql.commit_token(owner, "total", 6)
@@ -195,7 +195,7 @@ def test_two_roles_that_install_at_once_make_one_table(url, connect, owner, leve
     assert schemas_with_table(owner) == ["web"]
 
 
-def test_create_with_old_snapshot_finds_newer_table(connect, owner):
+def test_installing_from_an_old_snapshot_finds_a_table_created_later(connect, owner):
     worker = connect("worker")
     worker.execute("BEGIN ISOLATION LEVEL REPEATABLE READ; SELECT to_regclass('holdfast_fences')")
     postgresql.create(owner)

@@ -89,7 +89,7 @@ def test_unsupported_connection_type_is_rejected(url: str, control: Session) -> 
     engine.dispose()
 
 
-def test_missing_installation_error_explains_how_to_install(url: str, control: Session) -> None:
+def test_error_explains_how_to_install_fencing_if_it_is_missing(url: str, control: Session) -> None:
     control("DROP FUNCTION IF EXISTS holdfast_fence")
     with psycopg.connect(url) as connection:
         with pytest.raises(psycopg.errors.UndefinedFunction) as refused:
@@ -113,7 +113,7 @@ def test_concurrent_installs_succeed(url: str, control: Session, level: psycopg.
             postgresql.fence(second, "total", 4)
 
 
-def test_create_succeeds_for_unprivileged_role_if_already_installed(url: str, control: Session) -> None:
+def test_unprivileged_role_can_call_create_if_fencing_is_already_installed(url: str, control: Session) -> None:
     with psycopg.connect(url) as owner:
         postgresql.create(owner)
     control("CREATE ROLE shop LOGIN")

@@ -57,7 +57,7 @@ def is_locked(control: psycopg.Connection, resource: str = "total") -> bool:
 
 
 @each_client()
-def test_commit_token_keeps_earlier_holder_out_after_read_only_rollback(library, url, control):
+def test_committed_token_keeps_an_earlier_holder_out_after_a_read_only_transaction_rolls_back(library, url, control):
     with CLIENTS[library](url) as client:
         client.commit_token(6)
         assert committed_token(control) == 6
@@ -73,7 +73,7 @@ def test_commit_token_keeps_earlier_holder_out_after_read_only_rollback(library,
 
 
 @each_client()
-def test_commit_token_in_open_transaction_is_refused_and_commits_nothing(library, url, control):
+def test_committing_a_token_inside_an_open_transaction_is_refused(library, url, control):
     with CLIENTS[library](url) as client, client.transaction(commit=False):
         client.run("UPDATE totals SET value = 1")
         with pytest.raises(holdfast.InvalidArgument, match="outside a transaction"):
@@ -82,7 +82,7 @@ def test_commit_token_in_open_transaction_is_refused_and_commits_nothing(library
 
 
 @each_client(without="asyncpg")  # it sends BEGIN at once
-def test_first_fence_keeps_its_token_but_no_write_after_rollback(library, url, control):
+def test_rollback_undoes_the_writes_but_keeps_the_token_if_fence_was_the_first_statement(library, url, control):
     with CLIENTS[library](url) as client:
         with client.transaction(commit=False):
             client.fence(6)
@@ -105,7 +105,7 @@ def test_fence_in_open_transaction_commits_nothing(library, url, control):
     assert control.execute("SELECT value FROM totals").fetchone() == (0,)
 
 
-def test_first_fence_takes_any_resource_name(url):
+def test_fence_as_the_first_statement_accepts_any_resource_name(url):
     name = 'it\'s 100%s; \\ "zw\u00f6lf"\n'
     with psycopg.connect(url) as connection:
         postgresql.fence(connection, name, 2**63 - 1)
@@ -115,7 +115,7 @@ def test_first_fence_takes_any_resource_name(url):
     assert (refused.value.resource, refused.value.newest) == (name, 2**63 - 1)
 
 
-def test_first_fence_keeps_isolation_level(url):
+def test_fence_as_the_first_statement_keeps_the_isolation_level(url):
     with psycopg.connect(url) as connection:
         connection.isolation_level = psycopg.IsolationLevel.SERIALIZABLE
         postgresql.fence(connection, "total", 6)
@@ -131,14 +131,14 @@ def test_fence_in_pipeline_commits_no_queued_statement(url, control):
     assert control.execute("SELECT value FROM totals").fetchone() == (0,)
 
 
-async def test_gathered_fences_both_lock_their_resource(url, control):
+async def test_two_concurrent_calls_to_fence_both_lock_their_resource(url, control):
     async with await psycopg.AsyncConnection.connect(url) as connection:
         await asyncio.gather(postgresql.fence(connection, "a", 6), postgresql.fence(connection, "b", 6))
         assert is_locked(control, "a")
         assert is_locked(control, "b")
 
 
-def test_commit_token_survives_rollback_to_savepoint(engine, control):
+def test_committed_token_survives_a_rollback_to_a_savepoint(engine, control):
     with Session(engine) as session:
         postgresql.commit_token(session, "total", 6)
         with session.begin():
@@ -158,7 +158,7 @@ def test_commit_token_works_with_autocommit(engine, control):
     assert committed_token(control) == 6
 
 
-def test_session_in_transaction_of_test_suite_commits_nothing(engine, control):
+def test_orm_session_commits_nothing_inside_the_transaction_of_a_test_suite(engine, control):
     with engine.connect() as connection, connection.begin() as outer, Session(connection) as session:
         with pytest.raises(holdfast.InvalidArgument, match="outside a transaction"):
             postgresql.commit_token(session, "total", 6)
@@ -168,7 +168,9 @@ def test_session_in_transaction_of_test_suite_commits_nothing(engine, control):
     assert committed_token(control) is None
 
 
-def test_session_that_chooses_its_bind_commits_nothing_in_transaction_of_test_suite(engine, control):
+def test_orm_session_that_picks_its_own_connection_commits_nothing_inside_the_transaction_of_a_test_suite(
+    engine, control
+):
     class Routing(Session):  # as in Flask-SQLAlchemy
         def get_bind(self, *arguments, **options):
             return connection

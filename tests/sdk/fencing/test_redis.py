@@ -95,7 +95,7 @@ def test_guard_rejects_old_token(store: redis.Redis) -> None:
         raise AssertionError
 
 
-def test_cluster_stores_token_in_slot_of_resource(cluster: redis.RedisCluster) -> None:
+def test_redis_cluster_stores_the_token_in_the_hash_slot_of_its_resource(cluster: redis.RedisCluster) -> None:
     for number in range(20):
         name = f"cart/{number}"
         execute(cluster, name, 5, ("SET", name, "x"), ("SET", f"{{{name}}}:offer", "y"))

@@ -34,7 +34,7 @@ def raw(server):
         yield raw
 
 
-def test_keys_and_read_only_commands_agree_with_the_server(raw):
+def test_known_key_positions_and_read_only_commands_match_those_of_the_redis_server(raw):
     """Commands that came after Redis 7.0 may be missing from the tables, so newer servers check only the others."""
     is_newer = "redis_version:7.0." not in raw.execute_command("INFO", "server")
     checked = 0
@@ -51,14 +51,14 @@ def test_keys_and_read_only_commands_agree_with_the_server(raw):
     assert checked > 150
 
 
-def test_movable_keys_agree_with_the_server(raw):
+def test_keys_at_variable_positions_match_those_that_the_redis_server_finds(raw):
     for text in MOVABLE_KEYS:
         command = tuple(text.encode().split(b" "))
         expected = raw.execute_command("COMMAND", "GETKEYS", *command)
         assert sorted(key.decode() for key in keys_of(command)) == sorted(expected), text
 
 
-def test_cluster_runs_commands_whose_second_word_is_no_key(cluster):
+def test_redis_cluster_runs_commands_whose_second_word_is_not_a_key(cluster):
     commands = [
         ("XGROUP", "CREATE", "{cart}:events", "streams", "0", "MKSTREAM"),
         ("XREADGROUP", "GROUP", "streams", "me", "STREAMS", "{cart}:events", ">"),
@@ -69,7 +69,7 @@ def test_cluster_runs_commands_whose_second_word_is_no_key(cluster):
     assert execute(cluster, "cart", 5, *commands) == [b"OK", None, 0, [], 0]
 
 
-def test_cluster_refuses_a_foreign_second_key_before_anything_runs(cluster):
+def test_redis_cluster_refuses_a_second_key_from_another_slot_before_anything_runs(cluster):
     with pytest.raises(redis.exceptions.RedisClusterException, match="same key slot"):
         execute(cluster, "order", 5, ("SET", "order", "x"), ("RENAME", "order", "elsewhere"))
     assert cluster.get("order") is None
@@ -112,7 +112,7 @@ def test_other_large_integers_are_refused_instead_of_rounded(store):
 
 
 @pytest.mark.parametrize("protocol", [2, 3])
-def test_replies_have_one_shape_in_both_protocols(server, store, protocol):
+def test_replies_have_the_same_shape_in_both_redis_protocol_versions(server, store, protocol):
     replies = {
         ("ZADD", "z", 0.1, "m"): 1,
         ("ZSCORE", "z", "m"): b"0.1",

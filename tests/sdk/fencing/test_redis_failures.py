@@ -86,14 +86,16 @@ def check_every_cut(proxy, store, kind, retries, next_holder):
 @pytest.mark.parametrize("next_holder", [False, True])
 @pytest.mark.parametrize("retries", [0, 2])
 @pytest.mark.parametrize("kind", ["threads", "asyncio"])
-def test_every_cut_runs_all_commands_once_or_none(proxy, store, kind, retries, next_holder):
+def test_connection_cut_at_any_point_runs_all_commands_once_or_none_of_them(proxy, store, kind, retries, next_holder):
     check_every_cut(proxy, store, kind, retries, next_holder)
 
 
 @pytest.mark.long
 @pytest.mark.parametrize("next_holder", [False, True])
 @pytest.mark.parametrize("kind", ["cluster", "cluster with asyncio"])
-def test_every_cut_in_a_cluster_runs_all_commands_once_or_none(cluster, kind, next_holder):
+def test_connection_to_a_redis_cluster_cut_at_any_point_runs_all_commands_once_or_none_of_them(
+    cluster, kind, next_holder
+):
     with CuttingProxy(cluster.get_default_node().name) as proxy:
         check_every_cut(proxy, cluster, kind, 2, next_holder)
 
@@ -126,7 +128,7 @@ def test_repeated_request_gets_the_original_error(resent, store):
     assert store.get("total") == b"1"
 
 
-def test_other_calls_of_the_holder_do_not_hide_a_repetition(resent, store):
+def test_resent_request_is_recognized_even_if_the_holder_made_other_calls_meanwhile(resent, store):
     assert resent(("INCR", "total"), meanwhile=lambda: execute(store, "total", 6, ("INCRBY", "total", 10))) == [1]
     assert store.get("total") == b"11"
 
@@ -154,7 +156,7 @@ def test_commands_in_another_database_do_not_run_again(resent, store):
     assert execute(store, "total", 6, ("SELECT", 1), ("GET", "total")) == [b"OK", b"1"]
 
 
-def test_refusal_after_the_receipt_has_expired_is_not_definite(resent, store, monkeypatch):
+def test_refusal_has_an_unknown_outcome_once_the_record_of_the_request_has_expired(resent, store, monkeypatch):
     def pause_for_ten_minutes():
         store.delete(*store.keys("*:receipt:*"))
         execute(store, "total", 7)
@@ -177,7 +179,7 @@ def test_delayed_copy_of_a_request_does_not_undo_a_later_call(store, monkeypatch
     assert store.get("total") == b"second"
 
 
-def test_many_calls_leave_one_receipt_that_expires(store):
+def test_many_calls_leave_only_one_deduplication_record_and_it_expires(store):
     execute(store, "total", 6, ("GET", "total"))
     assert store.keys("*:receipt:*") == []
     for _ in range(20):
@@ -192,7 +194,7 @@ async def test_concurrent_tasks_each_get_their_own_reply(server, store):
     assert sorted(replies) == [[number] for number in range(1, 21)]
 
 
-async def test_tasks_that_take_turns_leave_one_receipt_per_resource(server, store):
+async def test_tasks_that_take_turns_leave_one_deduplication_record_per_resource(server, store):
     names = [f"cart/{number}" for number in range(10)]
     async with redis.asyncio.Redis.from_url(server.url) as client:
         for turn in range(10):
@@ -201,7 +203,7 @@ async def test_tasks_that_take_turns_leave_one_receipt_per_resource(server, stor
     assert len(store.keys("*:receipt:*")) == 10
 
 
-def test_user_with_permissions_for_release_0_4_0_can_write(server, store):
+def test_user_with_the_permissions_that_version_0_4_0_needed_can_still_write(server, store):
     rules = ("on", ">secret", "~holdfast:fence*", "~total", "+eval", "+evalsha", "+get", "+set", "+incr")
     store.execute_command("ACL", "SETUSER", "limited", *rules)
     with redis.Redis.from_url(server.url, username="limited", password="secret") as client:
@@ -210,7 +212,7 @@ def test_user_with_permissions_for_release_0_4_0_can_write(server, store):
 
 
 @pytest.mark.long
-def test_released_helper_and_current_one_share_a_token(store, tmp_path):
+def test_released_and_current_versions_of_the_helper_share_a_token(store, tmp_path):
     released = released_helper("redis", tmp_path).execute
     for token, (holder, late) in enumerate([(released, execute), (execute, released)] * 2, 1):
         assert holder(store, "total", token + 1, ("INCR", "total")) == [token]

@@ -80,7 +80,9 @@ OPERATIONS = {
 @pytest.mark.parametrize("retries", [0, 2])
 @pytest.mark.parametrize("next_holder", ["waits", "reads", "writes", "removes"])
 @pytest.mark.parametrize("operation", OPERATIONS)
-def test_every_cut_leaves_old_or_new_content_and_a_true_result(server, store, operation, next_holder, retries):
+def test_connection_cut_at_any_point_leaves_old_or_new_content_and_reports_a_truthful_result(
+    server, store, operation, next_holder, retries
+):
     old, new, run = OPERATIONS[operation]
     seen = {}
 
@@ -138,7 +140,7 @@ def test_change_with_lost_response_is_not_repeated_after_another_write(store, to
 
 @pytest.mark.long
 @pytest.mark.parametrize("writes", [16, 17])
-def test_lost_response_has_an_unknown_outcome_only_beyond_the_history(store, writes):
+def test_lost_response_has_an_unknown_outcome_only_if_later_writes_overflow_the_history(store, writes):
     def meanwhile():
         for _ in range(writes):
             s3.write(store, BUCKET, "total", b"later", 7)
@@ -152,7 +154,7 @@ def test_lost_response_has_an_unknown_outcome_only_beyond_the_history(store, wri
     assert s3.read(store, BUCKET, "total") == b"later"
 
 
-def test_put_that_arrives_after_the_error_finds_its_content(store):
+def test_content_is_kept_for_a_put_that_arrives_after_the_write_reported_an_error(store):
     delayed = []
 
     def put_object(send, **arguments):
@@ -221,7 +223,7 @@ def test_store_that_only_matches_unquoted_etags_works(store):
         pytest.param("ConditionalRequestConflict", 0, 40, Conflict, marks=pytest.mark.long),
     ],
 )
-def test_store_that_refuses_every_condition_ends_the_write(store, code, retries, puts, error):
+def test_write_gives_up_if_the_store_refuses_every_conditional_request(store, code, retries, puts, error):
     refused = []
 
     def put_object(send, **arguments):
@@ -241,7 +243,7 @@ def test_store_that_refuses_every_condition_ends_the_write(store, code, retries,
 
 @pytest.mark.long
 @pytest.mark.parametrize("operation", ["write", "claim", "read"])
-def test_operation_that_always_loses_the_race_ends(store, operation):
+def test_operation_that_always_loses_the_race_gives_up(store, operation):
     def overtaken(send, **arguments):
         if is_conditional(arguments) or (operation == "read" and arguments["Key"] != "total"):
             s3.write(store, BUCKET, "total", b"faster", 5)
@@ -270,7 +272,7 @@ def get_without_list_bucket(send, **arguments):
         raise refusal("AccessDenied") from None
 
 
-def test_holder_without_list_bucket_can_use_new_keys(store):
+def test_holder_without_permission_to_list_the_bucket_can_use_new_keys(store):
     limited = Intercepted(store, get_object=get_without_list_bucket)
     s3.write(limited, BUCKET, "written", b"x", 5)
     s3.remove(limited, BUCKET, "removed", 5)
@@ -311,7 +313,7 @@ def test_reader_that_races_with_the_cleanup_gets_the_new_content(store, may_list
 
 
 @pytest.mark.long
-def test_released_helper_and_current_one_share_an_object(store, released):
+def test_released_and_current_versions_of_the_helper_share_an_object(store, released):
     for token, (writer, reader) in enumerate([(released, s3), (s3, released)] * 2, 1):
         writer.write(store, BUCKET, "total", b"%d" % token, 2 * token)
         assert reader.read(store, BUCKET, "total", 2 * token + 1) == b"%d" % token
@@ -321,7 +323,7 @@ def test_released_helper_and_current_one_share_an_object(store, released):
 
 
 @pytest.mark.long
-def test_lost_response_beside_a_released_helper_keeps_the_content(store, released):
+def test_lost_response_does_not_lose_content_when_a_released_version_uses_the_same_object(store, released):
     late = losing_a_response(store, lambda: released.read(store, BUCKET, "total", 7), retries=1)
     s3.write(late, BUCKET, "total", b"new", 6)
     assert s3.read(store, BUCKET, "total") == b"new"

@@ -106,7 +106,7 @@ def test_redis_guards_reject_late_requests(tmp_path: Path, runner: asyncio.Runne
         server.kill()
 
 
-async def test_non_http_scopes_are_passed_through(tmp_path: Path) -> None:
+async def test_asgi_scopes_other_than_http_are_passed_through(tmp_path: Path) -> None:
     seen = []
 
     async def app(scope: Any, receive: Any, send: Any) -> None:

@@ -104,7 +104,7 @@ async def echo(request):
     return Response(await request.body())
 
 
-async def test_asgi_stalled_upload_holds_nothing_and_is_refused_later(fence) -> None:
+async def test_stalled_asgi_upload_does_not_hold_the_guard_and_is_refused_later(fence) -> None:
     app = fence(echo)
     old = Call(app, 1, ends=False)
     assert await Call(app, 2).result() == (200, b"half")
@@ -122,7 +122,7 @@ async def test_asgi_incomplete_or_oversized_body_never_reaches_the_application(g
         assert (await call.result())[0] == status
 
 
-async def test_asgi_late_request_that_expects_100_is_refused_before_its_upload(guards) -> None:
+async def test_stale_asgi_request_that_expects_100_continue_is_refused_before_its_upload(guards) -> None:
     assert is_admitted(guards, 2)
     call = Call(FencedASGI(None, guards), 1, headers=[(b"expect", b"100-continue")])
     assert (await call.result())[0] == 409
@@ -156,7 +156,7 @@ async def test_asgi_large_body_arrives_whole_in_bounded_memory(guards) -> None:
     assert received.digest() == sent.digest()
 
 
-async def test_asgi_background_task_delays_only_newer_tokens(fence, impatient) -> None:
+async def test_asgi_background_task_delays_only_requests_with_newer_tokens(fence, impatient) -> None:
     may_end = asyncio.Event()
 
     async def mail():
@@ -187,7 +187,7 @@ async def test_asgi_error_page_is_sent_and_the_error_reaches_the_server(fence) -
     assert (call.status, call.body) == (500, b"sorry")
 
 
-async def test_asgi_token_refused_by_the_applications_store_becomes_409(fence) -> None:
+async def test_asgi_response_is_409_when_the_applications_own_store_refuses_the_token(fence) -> None:
     async def late(request):
         raise TokenTooOld("store", 1, 2)
 
@@ -196,7 +196,9 @@ async def test_asgi_token_refused_by_the_applications_store_becomes_409(fence) -
 
 @pytest.mark.parametrize("spec", ["2.3", "2.4"])
 @pytest.mark.parametrize("reads", [True, False], ids=["endless", "unread"])
-async def test_asgi_stream_flows_and_ends_before_a_newer_token_is_served(fence, spec: str, reads: bool) -> None:
+async def test_asgi_response_is_streamed_and_ends_before_a_request_with_a_newer_token_is_served(
+    fence, spec: str, reads: bool
+) -> None:
     events = []
 
     async def ticks():
@@ -220,7 +222,7 @@ async def test_asgi_stream_flows_and_ends_before_a_newer_token_is_served(fence, 
     assert not old.is_complete.is_set()
 
 
-async def test_asgi_unread_complete_response_outlasts_its_guard(fence) -> None:
+async def test_complete_asgi_response_can_still_be_read_after_its_guard_is_released(fence) -> None:
     app = fence(echo)
     old = Call(app, 1, reads=False)
     await old.has_body.wait()
@@ -229,7 +231,7 @@ async def test_asgi_unread_complete_response_outlasts_its_guard(fence) -> None:
     assert await old.result() == (200, b"half")
 
 
-async def test_asgi_busy_guard_gives_503_and_cancellation_frees_it(fence, impatient) -> None:
+async def test_asgi_requests_get_503_until_the_request_that_holds_the_guard_is_cancelled(fence, impatient) -> None:
     entered = asyncio.Event()
 
     async def stuck(request):
@@ -285,7 +287,9 @@ async def test_asgi_transaction_ends_before_the_response_and_sees_errors(fence) 
 
 
 @pytest.mark.parametrize("method", ["GET", "PUT"])
-async def test_asgi_transaction_covers_background_tasks_and_does_not_wait_for_the_client(guards, method: str) -> None:
+async def test_asgi_transaction_commits_after_background_tasks_without_waiting_for_the_client(
+    guards, method: str
+) -> None:
     events = []
 
     @asynccontextmanager
@@ -305,7 +309,7 @@ async def test_asgi_transaction_covers_background_tasks_and_does_not_wait_for_th
     assert (call.status, events) == (None, ["mail", "commit"])
 
 
-async def test_asgi_event_stream_flows_inside_a_transaction_until_the_client_stalls() -> None:
+async def test_asgi_events_are_streamed_inside_a_transaction_until_the_client_stalls() -> None:
     response = StreamingResponse(itertools.repeat(b"tick"), media_type="text/event-stream")
     call = Call(FencedASGI(response, lambda resource, token: nullcontext(), client_timeout=0.01), 1, reads=False)
     with pytest.raises(TimeoutError):
@@ -365,7 +369,7 @@ def wsgi_echo(environ, start_response):
     return [environ["wsgi.input"].read()]
 
 
-def test_wsgi_stalled_upload_holds_nothing_and_is_refused_later(guards, impatient) -> None:
+def test_stalled_wsgi_upload_does_not_hold_the_guard_and_is_refused_later(guards, impatient) -> None:
     class Stalled(io.BytesIO):
         def read(self, size):
             assert is_admitted(impatient, 2)
@@ -391,13 +395,13 @@ def test_wsgi_application_gets_only_whole_bodies(guards, environ, status: int, b
     assert status != 200 or request.response == [body]
 
 
-def test_wsgi_late_request_that_expects_100_is_refused_before_its_upload(guards) -> None:
+def test_stale_wsgi_request_that_expects_100_continue_is_refused_before_its_upload(guards) -> None:
     assert is_admitted(guards, 2)
     environ = {"HTTP_EXPECT": "100-continue", "CONTENT_LENGTH": "4", "wsgi.input": None}
     assert Request(FencedWSGI(wsgi_echo, guards), 1, **environ).status == 409
 
 
-def test_wsgi_stream_runs_only_inside_the_guard_and_ends_after_a_newer_token(guards, impatient) -> None:
+def test_wsgi_stream_runs_only_inside_the_guard_and_ends_once_a_newer_token_arrives(guards, impatient) -> None:
     steps = []
 
     def app(environ, start_response):
@@ -417,7 +421,7 @@ def test_wsgi_stream_runs_only_inside_the_guard_and_ends_after_a_newer_token(gua
     assert steps == ["first", True, "closed"]
 
 
-def test_wsgi_newer_token_waits_for_the_chunk_in_progress(guards, impatient) -> None:
+def test_wsgi_request_with_a_newer_token_waits_for_the_chunk_in_progress(guards, impatient) -> None:
     def app(environ, start_response):
         start_response("200 OK", [])
         yield b"first"
@@ -448,7 +452,7 @@ def test_wsgi_interrupted_stream_is_closed_inside_its_guard(guards, impatient, m
     assert (admitted, is_admitted(impatient, 2)) == ([False], True)
 
 
-def test_wsgi_write_reaches_the_server_and_fails_after_a_newer_token(guards) -> None:
+def test_wsgi_write_callable_sends_its_data_and_fails_once_a_newer_token_arrives(guards) -> None:
     written = []
 
     def app(environ, start_response):
@@ -461,7 +465,9 @@ def test_wsgi_write_reaches_the_server_and_fails_after_a_newer_token(guards) -> 
 
 
 @pytest.mark.parametrize("size", [5, 100_000])
-def test_wsgi_close_callback_is_guarded_and_its_error_follows_the_response(guards, impatient, size, monkeypatch):
+def test_wsgi_close_callback_runs_inside_the_guard_and_its_error_is_raised_after_the_response(
+    guards, impatient, size, monkeypatch
+):
     monkeypatch.setattr(_wsgi, "_IDLE_S", 60)
     app, calls = flask.Flask(__name__), []
 
@@ -537,7 +543,7 @@ def test_wsgi_response_of_a_stalled_server_is_closed_before_a_newer_token_is_adm
 
 
 @pytest.mark.parametrize("method", ["GET", "PUT"])
-def test_wsgi_transaction_covers_close_and_does_not_wait_for_the_client(method: str) -> None:
+def test_wsgi_transaction_commits_after_close_callbacks_without_waiting_for_the_client(method: str) -> None:
     events = []
 
     @contextmanager
@@ -557,14 +563,14 @@ def test_wsgi_transaction_covers_close_and_does_not_wait_for_the_client(method: 
     assert events == ["mail", "commit"]
 
 
-def test_wsgi_event_stream_flows_inside_a_transaction() -> None:
+def test_wsgi_events_are_streamed_inside_a_transaction() -> None:
     response = flask.Response(itertools.repeat(b"tick"), content_type="text/event-stream")
     request = Request(FencedWSGI(response, lambda resource, token: nullcontext()), 1)
     assert next(request.response) == b"tick"
     request.response.close()
 
 
-def test_wsgi_transaction_spans_a_streamed_change() -> None:
+def test_streamed_wsgi_response_to_a_write_becomes_409_if_the_commit_is_refused() -> None:
     @contextmanager
     def transaction(resource, token):
         yield

@@ -100,7 +100,7 @@ def test_error_page_reaches_the_client(service: Service) -> None:
     assert (response.status_code, "Server Error (500)" in response.text) == (500, True)
 
 
-def test_client_that_expects_100_gets_it(service: Service) -> None:
+def test_client_that_expects_100_continue_receives_it(service: Service) -> None:
     with service.send(put(next(service.tokens), headers="Expect: 100-continue\r\n")[:-8]) as connection:
         assert connection.recv(25, socket.MSG_WAITALL) == b"HTTP/1.1 100 Continue\r\n\r\n"
         connection.sendall(b"halfrest")

@@ -62,7 +62,7 @@ def test_without_a_fixture():
 """
 
 
-def test_isolation_of_all_tests_refuses_a_test_without_a_fixture(tmp_path: Path, trap: Trap) -> None:
+def test_isolating_all_tests_blocks_connections_from_a_test_without_a_fixture(tmp_path: Path, trap: Trap) -> None:
     (tmp_path / "conftest.py").write_text("import holdfast.sync\nclient = holdfast.sync.connect()")
     (tmp_path / "test_it.py").write_text(FORGETFUL)
     variables = {"HOLDFAST_URL": trap.url, "HOLDFAST_API_KEY": KEY}
@@ -70,7 +70,7 @@ def test_isolation_of_all_tests_refuses_a_test_without_a_fixture(tmp_path: Path,
     assert not trap.was_reached
 
 
-def test_fault_reaches_a_client_of_an_earlier_simulation_before_its_first_call() -> None:
+def test_injected_fault_affects_a_client_from_an_earlier_simulation_before_its_first_call() -> None:
     with SyncSimulation():
         client = holdfast.sync.connect()
     with SyncSimulation() as sim:
@@ -82,7 +82,7 @@ def test_fault_reaches_a_client_of_an_earlier_simulation_before_its_first_call()
             sim.expire("a")
 
 
-async def test_fault_reaches_an_asyncio_client_of_an_earlier_simulation_before_its_first_call() -> None:
+async def test_injected_fault_affects_an_asyncio_client_from_an_earlier_simulation_before_its_first_call() -> None:
     with Simulation():
         client = await holdfast.connect()
     assert client.closed
@@ -165,7 +165,7 @@ def test_client_that_was_closed_before_the_simulation_is_closed_afterwards(real:
 
 
 @pytest.mark.long
-def test_tenant_redirects_clients_of_other_clusters_but_not_of_its_own(real: LocalCluster) -> None:
+def test_fresh_tenant_redirects_only_the_clients_of_other_clusters(real: LocalCluster) -> None:
     with (
         holdfast.sync.connect(real.url, real.api_key) as outsider,
         local_cluster() as cluster,
@@ -210,7 +210,7 @@ def test_client_of_an_agent_is_cut_off_for_the_simulation_and_returns_afterwards
 
 
 @pytest.mark.long
-def test_agent_started_by_test_is_used_and_cached_client_follows_over_tls() -> None:
+def test_agent_started_by_a_test_is_used_and_a_cached_client_follows_each_new_tenant_over_tls() -> None:
     async def take(client: holdfast.Client) -> holdfast.Lock | None:
         return await client.try_lock("a", renew=False)
 

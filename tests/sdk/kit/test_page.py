@@ -70,7 +70,7 @@ def test_documented_examples_pass_and_leave_no_process(tmp_path: Path, workers: 
     assert not any(psutil.pid_exists(int(pid)) for pid in pids)
 
 
-def test_base_package_can_simulate_and_names_extra_for_real_cluster(tmp_path: Path) -> None:
+def test_base_package_can_simulate_and_says_which_extra_a_real_cluster_needs(tmp_path: Path) -> None:
     result = python(tmp_path, "-c", BASE_PACKAGE)
     assert result.stdout == "True\n", result.stderr
     assert result.stderr.endswith("pip install 'holdfast-locks[server]'\n")

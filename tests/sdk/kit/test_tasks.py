@@ -40,7 +40,7 @@ async def test_lock_passes_to_waiter_exactly_at_lease_deadline(holdfast_sim: Sim
     assert second.result().held
 
 
-async def test_expire_ends_one_lease_without_advancing_clock(holdfast_sim: Simulation) -> None:
+async def test_forced_expiry_ends_one_lease_without_advancing_the_clock(holdfast_sim: Simulation) -> None:
     client, began = await holdfast.connect(), holdfast_sim.now
     bystander = await client.lock("b").acquire()
     holder = asyncio.create_task(hold(client, "a"))
@@ -54,7 +54,7 @@ async def test_expire_ends_one_lease_without_advancing_clock(holdfast_sim: Simul
     assert holdfast_sim.now == began
 
 
-async def test_expire_starts_lock_delay(holdfast_sim: Simulation) -> None:
+async def test_forced_expiry_starts_the_lock_delay(holdfast_sim: Simulation) -> None:
     client = await holdfast.connect()
     lock = await client.lock("a", lock_delay=5).acquire()
     await holdfast_sim.advance(7)
@@ -65,7 +65,7 @@ async def test_expire_starts_lock_delay(holdfast_sim: Simulation) -> None:
     assert await client.try_lock("a")
 
 
-async def test_expire_ends_all_locks_of_lease(holdfast_sim: Simulation) -> None:
+async def test_forced_expiry_ends_all_locks_of_the_lease(holdfast_sim: Simulation) -> None:
     async with holdfast.connect() as client, client.session() as session:
         locks = [session.lock("{t}a", shared=True), client.lock("{t}a", shared=True), session.lock("{t}b")]
         for lock in locks:
@@ -75,7 +75,7 @@ async def test_expire_ends_all_locks_of_lease(holdfast_sim: Simulation) -> None:
         assert [info async for info in client.list()] == []
 
 
-async def test_stolen_lock_stays_held_when_test_is_inside_its_block(holdfast_sim: Simulation) -> None:
+async def test_lock_stolen_from_inside_its_own_block_stays_with_the_thief(holdfast_sim: Simulation) -> None:
     client = await holdfast.connect()
     with pytest.raises(holdfast.LockLost) as lost:
         async with client.lock("a"):

@@ -22,7 +22,7 @@ def test_lock_is_renewed_for_simulated_hour(holdfast_sync_sim: SyncSimulation) -
 
 
 @pytest.mark.parametrize(("fault", "reason"), [("expire", Reason.EXPIRED), ("steal", Reason.STOLEN)])
-def test_callbacks_finish_before_fault_method_returns(
+def test_callbacks_finish_before_the_call_that_injects_a_fault_returns(
     holdfast_sync_sim: SyncSimulation, fault: str, reason: Reason
 ) -> None:
     client, told = connect(), []
@@ -51,7 +51,7 @@ def test_spawned_threads_run_at_expected_simulated_times(holdfast_sync_sim: Sync
     assert [worker.result(0) for worker in workers] == [0, 10, 20]
 
 
-def test_skipping_stops_clock_when_wait_ends(holdfast_sync_sim: SyncSimulation) -> None:
+def test_skipping_time_stops_the_clock_when_the_wait_ends(holdfast_sync_sim: SyncSimulation) -> None:
     began = holdfast_sync_sim.now
     holdfast_sync_sim.steal("a")
     with holdfast_sync_sim.skipping(), pytest.raises(holdfast.LockTimeout):
@@ -131,7 +131,7 @@ def test_call_that_needs_simulated_time_raises_stalled_and_is_cancelled() -> Non
         assert connect().get("a").waiters == 0
 
 
-def test_spawned_thread_that_blocks_on_test_raises_stalled() -> None:
+def test_spawned_thread_that_waits_for_the_test_itself_raises_stalled() -> None:
     go_on = threading.Event()
     with SyncSimulation(stall_after=0.5) as sim:
         with pytest.raises(Stalled, match="spawned thread"):

@@ -26,7 +26,9 @@ async def finish_one(client: Client, prefix: str = "orders/") -> str:
         return order.name
 
 
-async def test_each_order_costs_one_claim_and_one_finish_batch(client: Client, other: Client, wire: Wire) -> None:
+async def test_each_work_item_takes_one_batch_to_claim_and_one_to_finish(
+    client: Client, other: Client, wire: Wire
+) -> None:
     names = [f"orders/{number}" for number in range(60)]
     assert await other.offer(*names) == 60
     assert sorted([await finish_one(client) for _ in names]) == sorted(names)
@@ -35,7 +37,7 @@ async def test_each_order_costs_one_claim_and_one_finish_batch(client: Client, o
     assert [info async for info in other.list()] == []
 
 
-async def test_done_without_waiting_shares_its_batch_with_the_next_claim(
+async def test_finishing_an_item_without_waiting_shares_a_batch_with_the_next_claim(
     client: Client, other: Client, wire: Wire
 ) -> None:
     await other.offer(*(f"orders/{number}" for number in range(60)))
@@ -48,7 +50,7 @@ async def test_done_without_waiting_shares_its_batch_with_the_next_claim(
     assert [info async for info in other.list()] == []
 
 
-async def test_failed_done_without_waiting_is_logged_and_order_stays_offered(
+async def test_item_stays_offered_and_the_error_is_logged_if_finishing_it_in_the_background_fails(
     sim: Simulation, client: Client, other: Client, caplog: pytest.LogCaptureFixture
 ) -> None:
     await other.offer("orders/1")
@@ -60,7 +62,7 @@ async def test_failed_done_without_waiting_is_logged_and_order_stays_offered(
     assert await finish_one(other) == "orders/1"
 
 
-def test_sync_close_after_done_without_waiting_withdraws_offer(holdfast_tenant: object) -> None:
+def test_closing_a_sync_client_withdraws_an_offer_that_was_finished_without_waiting(holdfast_tenant: object) -> None:
     with holdfast.sync.connect() as client:
         client.offer("orders/1")
         with client.claim_any(prefix="orders/") as order:
@@ -70,7 +72,7 @@ def test_sync_close_after_done_without_waiting_withdraws_offer(holdfast_tenant: 
 
 
 @pytest.mark.parametrize(("prefix", "claims"), [("orders/", 6), ("{orders}/", 1)])
-async def test_idle_worker_does_not_poll_and_keeps_only_one_name(
+async def test_idle_worker_does_not_poll_and_claims_only_one_of_many_new_offers(
     sim: Simulation, client: Client, other: Client, wire: Wire, prefix: str, claims: int
 ) -> None:
     claim = client.claim_any(prefix=prefix)
@@ -84,7 +86,9 @@ async def test_idle_worker_does_not_poll_and_keeps_only_one_name(
     assert await in_use(other) == [claim.name]
 
 
-async def test_claim_learns_its_name_after_grant_event_is_lost(sim: Simulation, client: Client, other: Client) -> None:
+async def test_claim_learns_which_lock_it_got_after_the_grant_event_is_lost(
+    sim: Simulation, client: Client, other: Client
+) -> None:
     waiting = asyncio.create_task(finish_one(client))
     await sim.cut_off(client)
     await other.offer("orders/1")
@@ -147,14 +151,14 @@ async def test_claim_accepts_more_names_than_fit_in_one_request(
             assert claim.name == names[-1]
 
 
-async def test_try_any_acquires_name_that_is_only_in_negative_cache(client: Client, other: Client) -> None:
+async def test_try_any_acquires_a_lock_that_is_only_cached_as_free(client: Client, other: Client) -> None:
     await other.get("a", cache=True)
     claim = await client.try_any(["a"])
     assert claim is not None
     assert claim.name == "a"
 
 
-async def test_tasks_sharing_claim_each_get_different_name(client: Client) -> None:
+async def test_tasks_that_share_a_claim_each_get_a_different_lock(client: Client) -> None:
     claim, all_hold = client.claim_any(["a", "b", "c"]), asyncio.Barrier(3)
 
     async def work() -> str:
@@ -196,7 +200,7 @@ async def test_invalid_claim_or_offer_arguments_send_no_request(client: Client, 
     assert wire.batches == []
 
 
-async def test_helper_task_finishes_order_of_its_own_block(client: Client) -> None:
+async def test_helper_task_finishes_the_work_item_of_the_block_that_started_it(client: Client) -> None:
     await client.offer("orders/1", "orders/2")
     claim = client.claim_any(prefix="orders/")
 

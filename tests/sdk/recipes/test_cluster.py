@@ -86,7 +86,7 @@ def test_ctrl_c_cancels_waiting_claim_in_every_group(holdfast_tenant: Tenant, ho
         assert process.communicate(b"\n", timeout=30) == (b"o/1\n", b"")
 
 
-def test_lock_command_supports_once_per_retry_and_tree() -> None:
+def test_lock_command_supports_periodic_jobs_with_retries_and_tree_locks() -> None:
     def lock(arguments: str, code: int = 0) -> tuple[int, str]:
         command = [HOLDFAST, "lock", *arguments.split(), "--", "sh", "-c", f"printf ran; exit {code}"]
         result = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
@@ -99,7 +99,7 @@ def test_lock_command_supports_once_per_retry_and_tree() -> None:
         assert lock("{t}/a --tree --wait 0")[0] == 75
 
 
-def test_recipes_acquire_names_that_are_delegated_to_agent(holdfast_cluster: LocalCluster, tmp_path: Path) -> None:
+def test_recipes_acquire_locks_that_are_delegated_to_an_agent(holdfast_cluster: LocalCluster, tmp_path: Path) -> None:
     with (
         RunningAgent(holdfast_cluster, tmp_path / "agent.sock") as agent,
         holdfast.sync.connect(f"holdfast+unix://{agent.path}") as client,
@@ -125,7 +125,9 @@ def test_recipes_acquire_names_that_are_delegated_to_agent(holdfast_cluster: Loc
             assert client.try_lock("{t}/a", tree=True) is None
 
 
-async def test_name_outside_key_prefix_is_rejected_without_failing_its_batch(holdfast_tenant: Tenant) -> None:
+async def test_lock_outside_the_prefix_of_the_api_key_is_rejected_without_failing_its_batch(
+    holdfast_tenant: Tenant,
+) -> None:
     async with holdfast.admin.connect(holdfast_tenant.url) as admin:
         key = (await admin.create_key(prefix="mine/")).api_key
     async with holdfast.connect(api_key=key) as client:
@@ -169,7 +171,7 @@ def test_offers_that_fill_quota_can_still_be_claimed_and_finished(holdfast_clust
 
 
 @pytest.mark.long
-def test_single_offer_call_can_nearly_fill_free_plan(holdfast_cluster: LocalCluster) -> None:
+def test_single_call_can_offer_almost_the_whole_quota_of_the_free_plan(holdfast_cluster: LocalCluster) -> None:
     with fresh_tenant(holdfast_cluster, plan="free"), holdfast.sync.connect() as client:
         assert client.offer(*(f"o/{number}" for number in range(900))) == 900
 

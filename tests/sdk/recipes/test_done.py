@@ -41,7 +41,7 @@ async def comes_back(work, client):
     return await work(client).acquire(blocking=False)
 
 
-async def test_done_records_work_and_releases_lock(client, other, wire, work, level):
+async def test_calling_done_records_the_work_and_releases_the_lock(client, other, wire, work, level):
     grant = await work(client).acquire()
     wire.batches.clear()
     await grant.done()
@@ -50,7 +50,7 @@ async def test_done_records_work_and_releases_lock(client, other, wire, work, le
     assert not await comes_back(work, other)
 
 
-async def test_done_after_a_release_by_id_raises(client, other, work):
+async def test_calling_done_raises_after_the_lock_was_released_by_id(client, other, work):
     grant = await work(client).acquire()
     await client.release(grant.id)
     with pytest.raises(holdfast.LockLost, match="not recorded"):
@@ -58,20 +58,20 @@ async def test_done_after_a_release_by_id_raises(client, other, work):
     assert await comes_back(work, other)
 
 
-async def test_once_block_raises_after_release_by_id(client):
+async def test_block_of_a_once_job_raises_after_its_lock_was_released_by_id(client):
     with pytest.raises(holdfast.LockLost, match="not recorded"):
         async with WORK["run"](client) as run:
             await client.release(run.id)
 
 
-async def test_record_success_of_a_lost_run_raises(sim, client):
+async def test_recording_success_raises_if_the_job_has_lost_its_lock(sim, client):
     run = await WORK["run"](client).acquire()
     await sim.expire(run.name)
     with pytest.raises(holdfast.LockLost):
         await run.record_success()
 
 
-async def test_done_raises_if_only_the_service_knows_of_the_loss(sim, client, other):
+async def test_calling_done_raises_even_if_only_the_service_knows_that_the_lock_was_lost(sim, client, other):
     order = await WORK["claim"](client).acquire()
     core = client._link.core
     core.group_of(order.name).event = lambda event: None
@@ -82,7 +82,7 @@ async def test_done_raises_if_only_the_service_knows_of_the_loss(sim, client, ot
     assert await comes_back(WORK["claim"], other)
 
 
-async def test_done_without_a_response_raises(sim, client, work):
+async def test_calling_done_raises_if_the_service_does_not_respond(sim, client, work):
     grant = await work(client).acquire()
     await sim.cut_off(client)
     done = asyncio.create_task(grant.done())
@@ -90,7 +90,7 @@ async def test_done_without_a_response_raises(sim, client, work):
     assert isinstance(done.exception(), holdfast.OutcomeUnknown | holdfast.Unavailable)
 
 
-async def test_release_does_not_overtake_a_record_that_is_throttled(sim, client, other, work):
+async def test_release_does_not_overtake_a_throttled_request_to_record_the_work(sim, client, other, work):
     grant, link = await work(client).acquire(), client._link
     send, free_ms = link.send, link.core.clock() + 2000
 

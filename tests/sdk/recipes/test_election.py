@@ -45,7 +45,7 @@ async def test_candidates_lead_in_order_and_observers_see_only_leaders(
     observer.cancel()
 
 
-async def test_deposed_leader_cannot_proclaim(sim: Simulation, client: Client, other: Client) -> None:
+async def test_deposed_leader_cannot_publish_a_value(sim: Simulation, client: Client, other: Client) -> None:
     leadership = await client.election("e").campaign("a").acquire()
     await sim.cut_off(client)
     await sim.steal("e")

@@ -75,7 +75,7 @@ async def test_outage_during_limited_wait_raises_unavailable(sim: Simulation, lo
     assert isinstance(task.exception(), holdfast.Unavailable)
 
 
-async def test_loss_ends_block_and_releases_remaining_locks(
+async def test_losing_one_lock_ends_the_block_and_releases_the_others(
     sim: Simulation, other: Client, lock: holdfast.Lock
 ) -> None:
     task = asyncio.create_task(use(lock, for_ever=True))
@@ -107,7 +107,7 @@ async def test_closing_client_fails_waiting_acquire(
 
 
 @pytest.mark.parametrize("level", [0, 3])
-async def test_recipes_raise_version_mismatch_without_sending_to_older_cluster(
+async def test_recipes_raise_version_mismatch_instead_of_sending_a_request_to_an_older_cluster(
     client: Client, wire: Wire, level: int
 ) -> None:
     wire.link.core.message(Msg.ROLES, 0, 0, encode([GroupRole(group, 2, 1, True, level) for group in (1, 2, 3)]))

@@ -45,14 +45,14 @@ async def worker():
 
 
 @pytest.mark.parametrize("finished", [0, 1])
-async def test_helper_task_finishes_the_order_that_acquire_returned(client, claim, worker, finished):
+async def test_helper_task_finishes_the_work_item_that_acquire_returned(client, claim, worker, finished):
     orders = [await claim.acquire(), await worker(claim)]
     await asyncio.shield(orders[finished].done())
     assert await offered(client) == [orders[1 - finished].name]
     assert orders[1 - finished].held
 
 
-async def test_claim_with_two_grants_rejects_calls_from_unrelated_task(client, claim, worker):
+async def test_claim_that_holds_two_work_items_rejects_calls_from_an_unrelated_task(client, claim, worker):
     await worker(claim)
     await worker(claim)
     assert claim
@@ -66,7 +66,7 @@ async def test_claim_with_two_grants_rejects_calls_from_unrelated_task(client, c
     assert await offered(client) == await in_use(client) == list(ORDERS)
 
 
-async def test_claim_with_one_grant_acts_on_it_from_any_task(client, claim, worker):
+async def test_claim_that_holds_one_work_item_can_be_used_from_any_task(client, claim, worker):
     for name in ORDERS:
         assert (await worker(claim)).token == claim.token
         await asyncio.shield(claim.done())
@@ -81,7 +81,7 @@ async def test_claim_acquired_under_wait_for_belongs_to_the_waiting_task(client,
     assert await offered(client) == [other.name]
 
 
-async def test_second_done_does_not_finish_the_order_of_another_task(client, claim, worker):
+async def test_calling_done_twice_does_not_finish_the_work_item_of_another_task(client, claim, worker):
     other = await worker(claim)
     await claim.acquire()
     await claim.done()
@@ -90,7 +90,7 @@ async def test_second_done_does_not_finish_the_order_of_another_task(client, cla
     assert await offered(client) == [other.name]
 
 
-async def test_lost_order_does_not_become_the_next_order_of_its_task(sim, client, claim):
+async def test_lost_work_item_is_not_confused_with_the_next_one_that_its_task_claims(sim, client, claim):
     first = await claim.acquire()
     await sim.expire(first.name)
     second = await claim.acquire()
@@ -100,7 +100,7 @@ async def test_lost_order_does_not_become_the_next_order_of_its_task(sim, client
     assert await offered(client) == list(ORDERS)
 
 
-async def test_order_can_be_acquired_again_like_its_claim(client, claim):
+async def test_calling_acquire_on_a_finished_work_item_claims_the_next_one(client, claim):
     order = await claim.acquire()
     await order.done()
     await order.acquire()
@@ -109,7 +109,7 @@ async def test_order_can_be_acquired_again_like_its_claim(client, claim):
     assert await offered(client) == []
 
 
-async def test_callback_of_one_order_is_not_called_for_another(sim, claim, worker):
+async def test_callback_of_one_work_item_is_not_called_for_another(sim, claim, worker):
     first, second, losses = await worker(claim), await worker(claim), []
     claim.on_lost(lambda _: losses.append("any"))
     first.on_lost(lambda _: losses.append("first"))
@@ -124,7 +124,7 @@ async def test_lost_signal_obtained_before_acquire_reports_loss(sim, claim):
     assert lost.is_set()
 
 
-async def test_lost_run_does_not_record_the_run_that_replaced_it(sim, client, worker):
+async def test_job_that_lost_its_lock_cannot_record_success_for_the_run_that_replaced_it(sim, client, worker):
     job = client.once("job", every=3600, retry=True)
     first = await worker(job)
     await sim.expire("job")
@@ -140,7 +140,7 @@ async def test_lost_run_does_not_record_the_run_that_replaced_it(sim, client, wo
 @pytest.mark.parametrize(
     "recipe", [lambda client: client.election("a").campaign(), lambda client: client.lock_all(["a"])]
 )
-async def test_ended_grant_does_not_release_the_next_one(client, worker, recipe):
+async def test_releasing_a_grant_that_has_ended_does_not_release_the_next_grant(client, worker, recipe):
     lock = recipe(client)
     first = await worker(lock)
     await first.release()
@@ -160,7 +160,7 @@ async def test_helper_task_releases_the_permit_that_acquire_returned(client, wor
 
 
 @pytest.mark.usefixtures("holdfast_sync_sim")
-def test_helper_thread_finishes_the_order_that_acquire_returned():
+def test_helper_thread_finishes_the_work_item_that_acquire_returned():
     client = holdfast.sync.connect()
     client.offer(*ORDERS)
     claim = client.claim_any(prefix="{q}/")
@@ -175,7 +175,7 @@ def test_helper_thread_finishes_the_order_that_acquire_returned():
 
 
 @pytest.mark.parametrize("is_own_client", [False, True])
-async def test_order_released_by_id_does_not_become_the_order_of_another_task(
+async def test_work_item_released_by_id_is_not_confused_with_that_of_another_task(
     client, other, claim, worker, is_own_client
 ):
     await claim.acquire()
@@ -216,7 +216,7 @@ async def test_shielded_release_of_a_shared_semaphore_releases_the_permit_of_its
 
 
 @pytest.mark.parametrize("helper", [asyncio.shield, asyncio.create_task])
-async def test_block_that_a_helper_task_leaves_records_the_run(client, helper):
+async def test_run_is_recorded_when_a_helper_task_exits_the_block_of_the_job(client, helper):
     job, stack = client.once("job", every=3600, retry=True), contextlib.AsyncExitStack()
     await stack.enter_async_context(job)
     assert repr(job) == "<holdfast.Once 'job' held>"
@@ -226,7 +226,7 @@ async def test_block_that_a_helper_task_leaves_records_the_run(client, helper):
         await job.acquire()
 
 
-async def test_helper_task_leaves_the_block_of_its_caller_or_raises(client, claim):
+async def test_helper_task_exits_the_block_of_its_caller_or_raises_if_that_is_ambiguous(client, claim):
     entered = asyncio.Future()
 
     async def work():

@@ -31,7 +31,7 @@ async def test_uncontended_set_takes_one_batch_per_group(client: Client, other: 
     assert (await held.owned(), await held.locked()) == (False, False)
 
 
-async def test_waiting_set_holds_only_lower_names_and_reacquires_lost_one(
+async def test_waiting_lock_set_holds_only_the_locks_that_sort_earlier_and_reacquires_a_lost_one(
     sim: Simulation, client: Client, other: Client
 ) -> None:
     async with other.lock("c"):
@@ -80,7 +80,7 @@ async def test_overlapping_sets_are_exclusive_and_do_not_deadlock(sim: Simulatio
     await asyncio.gather(*(transfer(Random(seed)) for seed in range(8)))
 
 
-async def test_waits_for_all_names_share_one_deadline(sim: Simulation, client: Client, other: Client) -> None:
+async def test_waits_for_all_locks_of_a_set_share_one_deadline(sim: Simulation, client: Client, other: Client) -> None:
     async with other.lock("d"):
         async with other.lock("b"):
             waiting = asyncio.create_task(client.lock_all(NAMES, wait=10).acquire())
@@ -107,7 +107,9 @@ async def test_losing_one_lock_loses_whole_set(sim: Simulation, client: Client) 
     assert await in_use(client) == []
 
 
-async def test_dropped_set_is_released_when_its_task_ends(sim: Simulation, client: Client) -> None:
+async def test_lock_set_that_is_no_longer_referenced_is_released_when_its_task_ends(
+    sim: Simulation, client: Client
+) -> None:
     async def forget() -> None:
         await client.lock_all(NAMES).acquire()
 

@@ -29,7 +29,7 @@ async def runs(client: Client, *, retry: bool = False, wait: float = 0) -> bool:
 
 
 @pytest.mark.parametrize("retry", [False, True])
-async def test_hosts_with_different_clocks_run_each_window_once(sim: Simulation, retry: bool) -> None:
+async def test_hosts_with_different_clocks_run_a_job_once_per_window(sim: Simulation, retry: bool) -> None:
     hosts, start = [await holdfast.connect() for _ in range(4)], sim.now.timestamp()
     for host, seconds in zip(hosts, (0, 0, 2, 2), strict=True):
         Wire(host).shift_clock(seconds)
@@ -75,7 +75,7 @@ async def test_job_does_not_start_while_previous_run_continues(sim: Simulation, 
     assert await runs(other)
 
 
-async def test_host_with_slow_clock_within_allowance_skips_job_without_locking(
+async def test_host_whose_clock_is_slow_within_the_allowed_skew_skips_the_job_without_locking(
     sim: Simulation, client: Client, other: Client, wire: Wire
 ) -> None:
     wire.shift_clock(-CLOCK_ALLOWANCE_MS / 1000)
@@ -93,7 +93,7 @@ async def test_clock_difference_beyond_allowance_raises_conflict(client: Client,
         await runs(client)
 
 
-async def test_job_does_not_start_if_mark_gets_no_response(
+async def test_job_does_not_start_if_the_request_to_record_its_run_gets_no_response(
     sim: Simulation, client: Client, other: Client, wire: Wire
 ) -> None:
     wire.loses = lambda _, kinds: Kind.MARK in kinds
@@ -118,7 +118,7 @@ async def test_success_is_recorded_after_short_outage(sim: Simulation, client: C
     assert not await runs(other, retry=True)
 
 
-async def test_decorator_skips_own_job_but_propagates_not_due_of_nested_job(client: Client) -> None:
+async def test_decorator_skips_its_own_job_but_propagates_a_not_due_error_from_a_nested_job(client: Client) -> None:
     @client.once("outer", every=60)
     async def outer() -> None:
         await client.once("job", every=60).acquire()
@@ -139,7 +139,9 @@ async def test_window_length_is_accepted_only_within_limits(client: Client) -> N
 
 @pytest.mark.parametrize("retry", [False, True])
 @pytest.mark.parametrize("days", [1, 366])
-async def test_mark_outlasts_its_window_on_a_fast_group_clock(client: Client, days: int, retry: bool) -> None:
+async def test_record_of_a_run_outlasts_its_window_even_if_the_groups_clock_is_fast(
+    client: Client, days: int, retry: bool
+) -> None:
     async with client.once("job", every=days * 86400, retry=retry):
         pass
     [mark] = (await client.get("job")).marks

@@ -51,7 +51,7 @@ with holdfast.sync.connect() as client:
 
 @pytest.mark.long
 @pytest.mark.usefixtures("holdfast_tenant")
-def test_once_runs_job_once_when_shared_with_host_of_release_0_4(tmp_path: Path) -> None:
+def test_job_runs_once_even_if_another_host_uses_version_0_4(tmp_path: Path) -> None:
     environment = environment_of(check_out("b232105", tmp_path))
     if (left_s := -time.time() % 86400) < 60:
         time.sleep(left_s)  # the old host's window must not end during the test

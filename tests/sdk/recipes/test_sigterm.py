@@ -110,7 +110,7 @@ QUIET = {
 
 
 @pytest.mark.parametrize("kind", QUIET)
-def test_leader_without_working_threads_resigns_on_sigterm(kind: str) -> None:
+def test_leader_without_busy_threads_resigns_on_sigterm(kind: str) -> None:
     with leader(QUIET[kind]) as process, holdfast.sync.connect() as client:
         if "raise_signal" not in QUIET[kind]:
             process.terminate()
@@ -314,7 +314,7 @@ STUCK = {
 
 @pytest.mark.long
 @pytest.mark.parametrize("kind", STUCK)
-def test_leader_that_cannot_unwind_ends_after_the_grace_period(kind: str) -> None:
+def test_leader_that_cannot_unwind_its_stack_exits_after_the_grace_period(kind: str) -> None:
     statement, codes = STUCK[kind]
     source = f"""
         import sqlite3

@@ -16,7 +16,7 @@ from holdfast.otel import Telemetry
 
 
 @pytest.mark.usefixtures("sim")
-async def test_offers_claims_and_sets_have_one_span_each() -> None:
+async def test_offers_claims_and_lock_sets_have_one_span_each() -> None:
     provider, exporter = TracerProvider(), InMemorySpanExporter()
     provider.add_span_processor(SimpleSpanProcessor(exporter))
     client = await holdfast.connect(telemetry=Telemetry(tracer_provider=provider, roots_per_second=math.inf))
@@ -28,7 +28,7 @@ async def test_offers_claims_and_sets_have_one_span_each() -> None:
 
 
 @pytest.mark.usefixtures("sim")
-async def test_claims_and_sets_count_as_one_acquire_each() -> None:
+async def test_claims_and_lock_sets_count_as_one_acquire_each() -> None:
     reader = InMemoryMetricReader()
     client = await holdfast.connect(telemetry=Telemetry(meter_provider=MeterProvider([reader])))
     async with client.claim_any(["a"]), client.lock_all(["b", "c"]):

@@ -12,7 +12,7 @@ import holdfast.sync
 from holdfast.testing import SyncSimulation
 
 
-def test_sync_once_with_retry_repeats_job_until_it_succeeds(holdfast_sync_sim: SyncSimulation) -> None:
+def test_sync_once_recipe_with_retry_repeats_the_job_until_it_succeeds(holdfast_sync_sim: SyncSimulation) -> None:
     @holdfast.sync.connect().once("job", every=60, retry=True)
     def job(divisor: int) -> float:
         return 1 / divisor
@@ -24,7 +24,7 @@ def test_sync_once_with_retry_repeats_job_until_it_succeeds(holdfast_sync_sim: S
         holdfast_sync_sim.advance(60)
 
 
-def test_threads_sharing_claim_each_get_different_order(holdfast_sync_sim: SyncSimulation) -> None:
+def test_threads_that_share_a_claim_each_get_a_different_work_item(holdfast_sync_sim: SyncSimulation) -> None:
     client = holdfast.sync.connect()
     claim, names = client.claim_any(prefix="orders/"), [f"orders/{number}" for number in range(3)]
 
@@ -40,7 +40,7 @@ def test_threads_sharing_claim_each_get_different_order(holdfast_sync_sim: SyncS
     assert client.withdraw(*names) == 0
 
 
-def test_set_that_lost_one_lock_keeps_others_until_block_ends(holdfast_sync_sim: SyncSimulation) -> None:
+def test_lock_set_that_lost_one_lock_keeps_the_others_until_the_block_ends(holdfast_sync_sim: SyncSimulation) -> None:
     client = holdfast.sync.connect()
 
     def work() -> None:
@@ -80,7 +80,7 @@ def test_truth_value_of_unacquired_recipe_raises_type_error() -> None:
 
 
 @pytest.mark.usefixtures("holdfast_sync_sim")
-def test_helper_thread_finishes_order_of_its_own_block() -> None:
+def test_helper_thread_finishes_the_work_item_of_the_block_that_started_it() -> None:
     client = holdfast.sync.connect()
     client.offer("orders/1", "orders/2")
     claim = client.claim_any(prefix="orders/")

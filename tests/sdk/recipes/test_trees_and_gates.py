@@ -23,7 +23,7 @@ async def test_tree_lock_in_session_conflicts_with_ancestors_and_descendants(cli
                 assert (await other.get(name)).holders[0].tree
 
 
-async def test_tree_lock_without_tag_or_with_lock_delay_is_rejected(client: Client) -> None:
+async def test_tree_lock_is_rejected_if_it_has_no_hash_tag_or_has_a_lock_delay(client: Client) -> None:
     with pytest.raises(holdfast.InvalidName, match="tag"):
         client.lock("a/b", tree=True)
     with pytest.raises(holdfast.InvalidArgument, match="lock delay"):
@@ -43,7 +43,7 @@ async def test_gate_keeps_token_for_a_week_by_default_or_forever_on_request(sim:
         await client.gate("for ever", 4)
 
 
-async def test_gate_rejects_out_of_range_token_or_keep(client: Client) -> None:
+async def test_gate_rejects_a_token_or_retention_time_that_is_out_of_range(client: Client) -> None:
     await client.gate("printer", 1, keep=MARK_TTL_MS_MAX / 1000)
     for token, keep in ((0, 1), (2**53, 1), (1, 0), (1, MARK_TTL_MS_MAX / 1000 + 1)):
         with pytest.raises(holdfast.InvalidArgument):
@@ -51,13 +51,15 @@ async def test_gate_rejects_out_of_range_token_or_keep(client: Client) -> None:
 
 
 @pytest.mark.parametrize("keep_s", [86400, 396 * 86400, MARK_TTL_MS_MAX // 1000])
-async def test_gate_outlasts_keep_on_a_fast_group_clock(client: Client, keep_s: int) -> None:
+async def test_gate_keeps_its_token_for_the_full_retention_time_even_if_the_groups_clock_is_fast(
+    client: Client, keep_s: int
+) -> None:
     await client.gate("printer", 1, keep=keep_s)
     [mark] = (await client.get("printer")).marks
     assert mark.remaining is None or mark.remaining / 1.004 >= keep_s
 
 
-async def test_tree_lock_refused_by_an_old_level_raises_version_mismatch_after_an_upgrade(
+async def test_tree_lock_refused_just_before_a_cluster_upgrade_still_raises_version_mismatch(
     client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The client already knows the new level when the response from the old level arrives."""

@@ -72,12 +72,12 @@ def test_daily_job_runs_once_a_day_when_the_clocks_change(zone: str, change: str
     assert runs(times, every=DAY, timezone=zone, tolerance=30) == [True, False] * 4
 
 
-def test_mark_outlasts_a_day_of_25_hours() -> None:
+def test_record_of_a_run_outlasts_a_day_of_25_hours() -> None:
     times = [at("2030-10-27 00:00"), at("2030-10-27 23:59:59"), at("2030-10-28 00:00")]
     assert runs(times, every=DAY, timezone="Europe/Berlin") == [True, False, True]
 
 
-def test_mark_outlasts_a_window_that_began_with_a_long_tolerance() -> None:
+def test_record_of_a_run_outlasts_a_window_that_began_with_a_long_tolerance() -> None:
     times = [at(time, "UTC") for time in ("2030-01-01 12:00", "2030-01-01 12:01", "2030-01-02 11:59")]
     assert runs(times, every=DAY, tolerance=DAY / 2) == [True, False, False]
 
@@ -102,13 +102,13 @@ def test_windows_of_odd_lengths_never_go_back_when_the_clocks_change(day: str, m
     assert all(0 <= time - start < minutes * 60 + HOUR for time, start in zip(times, starts, strict=True))
 
 
-def test_window_whose_start_is_skipped_begins_with_the_jump() -> None:
+def test_window_begins_at_the_clock_change_if_its_start_time_is_skipped() -> None:
     arguments = {"every": DAY, "timezone": "Europe/Berlin", "offset": timedelta(hours=2, minutes=30)}
     times = [at(time) for time in ("2030-03-30 02:30", "2030-03-31 01:59", "2030-03-31 03:00", "2030-04-01 02:30")]
     assert windows(*((time, arguments) for time in times)) == [times[0], None, times[2], times[3]]
 
 
-def test_window_whose_start_is_repeated_begins_the_first_time() -> None:
+def test_window_begins_at_the_first_occurrence_if_its_start_time_is_repeated() -> None:
     first = at("2030-10-27 02:30")
     times = [first - 1, first, first + 0.6 * HOUR, first + HOUR, at("2030-10-28 02:30")]
     assert runs(times, every=DAY, timezone="Europe/Berlin", offset=2.5 * HOUR) == [True, True, False, False, True]

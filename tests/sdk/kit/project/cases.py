@@ -40,7 +40,7 @@ def test_decorated_job_is_due_in_each_test():
 
 
 @in_the_kit
-def test_clients_of_the_module_share_the_service_of_the_test():
+def test_module_level_clients_use_the_service_of_the_current_test():
     for name, client in app.clients.items():
         assert client.connected
         assert client.try_lock(name, renew=False)
@@ -59,7 +59,7 @@ def test_module_level_objects_hold_no_locks_from_previous_test():
 
 
 @in_the_kit
-def test_claim_of_the_module_forgets_earlier_failures():
+def test_module_level_claim_forgets_the_failures_of_earlier_tests():
     app.client.offer("jobs/a")
     with pytest.raises(ZeroDivisionError), app.job:
         raise ZeroDivisionError
@@ -130,7 +130,7 @@ async def test_cached_asyncio_client_is_reset_in_same_loop():
 
 @in_the_kit
 @pytest.mark.asyncio
-async def test_asyncio_client_of_the_module_works_after_it_was_closed():
+async def test_module_level_asyncio_client_works_again_after_it_was_closed():
     async with app.connecting as client:
         assert await client.try_lock("left", renew=False)
 
@@ -144,7 +144,7 @@ def test_thread_from_earlier_test_uses_current_simulation():
 
 
 @in_the_kit
-def test_admin_of_a_real_cluster_is_refused():
+def test_admin_client_for_a_real_cluster_is_refused():
     async def use():
         await holdfast.admin.connect(app.REAL_URL, app.REAL_KEY)
 
@@ -153,7 +153,7 @@ def test_admin_of_a_real_cluster_is_refused():
 
 
 @pytest.mark.usefixtures(FIXTURE)
-def test_child_with_a_real_address_is_redirected_or_refused():
+def test_child_process_with_a_real_address_is_redirected_or_refused():
     command = [sys.executable, "-c", CHILD, app.REAL_URL, app.REAL_KEY]
     with app.client.lock("child"):
         child = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
