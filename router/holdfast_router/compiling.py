@@ -1,4 +1,5 @@
-"""A no-op for scripts that still run ``python -m holdfast_router.compiling``. Installation now compiles (ADR 7)."""
+"""A no-op for scripts that still run ``python -m holdfast_router.compiling``. The modules are now compiled during
+installation (ADR 7)."""
 
 from holdfast._util.extensions import INSTALLING_COMPILES
 

@@ -9,13 +9,14 @@ from holdfast.protocol.frames import FIRST_READ, Kind
 
 class _Treatment(NamedTuple):
     needs_meta: bool = False
-    """Whether the operation is rejected while the meta group is silent. Operations that holders need are not."""
+    """Whether the operation is rejected while the router cannot reach the meta group. This is false for the operations
+    that lock holders need."""
     names_prefix: bool = False
-    """Whether the operation's name is a prefix, which has no slot."""
+    """Whether the operation takes a name prefix instead of a lock name. A prefix does not map to a slot."""
     looks_at_many: bool = False
     """Whether the result's token field holds the number of scanned rows and slots, for which the tenant is charged."""
     is_private: bool = False
-    """Whether the read succeeds only for the client that it names. Other reads do not verify the client number."""
+    """Whether only the client that the read names may perform it. Other reads do not verify the client number."""
 
 
 _KINDS: Final = {

@@ -31,7 +31,8 @@ TASKS_MAX: Final = 1024
 SHOWN_MAX: Final = 8
 """The maximum number of operations that an audit record lists for one batch. Further operations are only counted."""
 NOTE_S: Final = 5.0
-"""The timeout for writing the audit record when an HTTP or gRPC caller steals a lock without waiting for its holder."""
+"""The timeout for writing the audit record of an immediate steal, in which an HTTP or gRPC caller takes a lock without
+waiting for its holder to stop."""
 Ended = Callable[[str], object]
 BUSY = Refusal(Code.OVERLOADED, f"too many concurrent administrative requests (limit: {TASKS_MAX}): try again", 1000)
 
@@ -216,7 +217,8 @@ class Auditor:
 
 
 def acts_of(operations: OperationBatch) -> list[int]:
-    """Return the indexes of the operations that take locks or sessions from other clients and need the admin role."""
+    """Return the indexes of the operations that need the admin role because they take locks or sessions from other
+    clients."""
     kinds, options = operations.kinds, operations.options
     positions = range(len(kinds)) if Kind.FORCE in kinds or Kind.UNMARK in kinds else options
     return [at for at in positions if 0 <= at < len(kinds) and takes_from_others(kinds[at], options.get(at))]

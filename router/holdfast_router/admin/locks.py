@@ -79,7 +79,7 @@ class LockAdmin:
     """Executes administrative requests on locks and sessions.
 
     ``groups`` returns the numbers of the lock groups in ascending order. ``place(tenant, name)`` returns the group and
-    the slot of a lock name.
+    the slot to which a lock name belongs.
     """
 
     def __init__(
@@ -97,7 +97,8 @@ class LockAdmin:
         self._place = place
 
     async def locks(self, tenant: Tenant, request: ListLocks, *, charged: bool) -> LockList:
-        """Return one page of the tenant's locks. If ``charged`` is true, the scan counts against the tenant's rate."""
+        """Return one page of the tenant's locks. If ``charged`` is true, the scan counts against the tenant's rate
+        limit."""
 
         async def read(group: int, options: Options) -> tuple[list[LockDetail], str]:
             answers = await self._internal.ask(
@@ -177,7 +178,8 @@ class LockAdmin:
     ) -> tuple[list[T], str]:
         """Return one page of results and the cursor of the next page.
 
-        A page spans as many groups as fit, because each page counts against the rate limit for administrative requests.
+        A page is filled from as many groups as possible, because each requested page counts against the rate limit for
+        administrative requests.
         """
         found: list[T] = []
         cursor, limit, size = request.cursor, _page(request.limit), 0
@@ -222,7 +224,8 @@ class LockAdmin:
     async def unmark(
         self, principal: Principal, address: str, tenant: Tenant, request: UnmarkLock, number: bytes
     ) -> Done:
-        """Remove the marks of a name. Raise :class:`NotFound` if it has none."""
+        """Remove the marks (gate, window and offer) stored under a lock name. Raise :class:`NotFound` if there are
+        none."""
         check_name(request.name)
         _check_reason(request.reason)
         note = Note(tenant.number, "lock.unmark", request.name, {"reason": request.reason})
@@ -299,7 +302,7 @@ class LockAdmin:
     ) -> bool:
         """End the session in each group of ``clients``, and return whether any group had the session.
 
-        ``trouble`` is the error that prevented the registration in the remaining groups, if there are any.
+        If some groups are missing from ``clients``, ``trouble`` is the error that prevented registering a client there.
         """
         known = False
         for group, client in clients.items():
@@ -316,7 +319,7 @@ class LockAdmin:
         return known
 
     async def _register(self, group: int, tenant: int) -> int:
-        """Register a client for a single operation. The registration expires without further action."""
+        """Register a client with the group for a single operation. The registration later expires by itself."""
         registered = await self._internal.ask(group, tenant, Kind.REGISTER, wait_s=ASK_S)
         if registered.statuses != bytes([Status.OK]):
             raise Unavailable(f"group {group} cannot register a client now: status {registered.statuses.hex()}")
@@ -420,7 +423,7 @@ def _contended(found: Contention, tenant: Tenant) -> ContendedLock:
 
 
 def _caller(caller: str, tenant: Tenant) -> tuple[str, str, str]:
-    """Return the API key's id, the key's name and the address from the caller string that a group stores."""
+    """Parse the string by which a group identifies a caller into the API key's id, the key's name and the address."""
     key, _, address = caller.partition(" ")
     return key, next((each.name for each in tenant.keys if each.id == key), "") if key else "", address
 
@@ -436,7 +439,8 @@ def _text(metadata: bytes) -> str:
 
 
 STATE_WAIT_S: Final = 1.0
-"""The timeout for reading the previous state from a group. It is short because breaking a lock may be urgent."""
+"""The timeout for reading a lock's or session's state for the audit log, before it is changed. The timeout is short
+because breaking a lock may be urgent."""
 HOLDERS_MAX: Final = 4
 """The maximum number of holders that are listed for one lock. Further holders are only counted."""
 

@@ -284,7 +284,7 @@ class Administration:
         return info_of(self._numbered(changed.tenant))
 
     async def _made(self, action: Action, call: _Call, key: ApiKey) -> Changed:
-        """Make a change that creates an API key.
+        """Apply an administrative change that creates an API key.
 
         Raises :class:`Conflict` if an earlier attempt has already created the key, because only that attempt knew the
         secret.

@@ -60,7 +60,8 @@ class UsageAdmin:
         self._handovers = handovers
 
     def check_level(self, what: str) -> None:
-        """Raise :class:`Conflict` if the cluster's level is too low to store the data that ``what`` names."""
+        """Raise :class:`Conflict` if the cluster has not been upgraded to the level that stores the requested data.
+        ``what`` describes that data."""
         if any(role.level < COORDINATING for role in self._roles()):
             raise Conflict(f"a cluster below level {COORDINATING} does not store {what}: run 'holdfast upgrade'")
 
@@ -143,7 +144,8 @@ def _sums(rows: Iterable[Sequence[int]]) -> list[int]:
 def _percentiles(buckets: list[int], bounds_ms: list[float]) -> Percentiles:
     """Return the count, median and 99th percentile of a histogram.
 
-    The last bucket has no upper bound, so it uses the bound of the previous bucket, as Prometheus does.
+    The last bucket has no upper bound, so a percentile that falls into it is reported as the previous bucket's bound,
+    as in Prometheus.
     """
     count = sum(buckets)
     if not count:

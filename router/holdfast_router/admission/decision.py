@@ -51,7 +51,8 @@ Decided = Callable[[Decision], None]
 class RateLimitStatus(Struct, frozen=True):
     """The values of the ``RateLimit`` header fields: ``limit`` operations per second on average, and ``burst`` at once.
 
-    The values describe the tenant's whole quota while Redis counts for all routers, and this router's share otherwise.
+    The values describe the tenant's whole quota while the routers share their counts through Redis. Otherwise they
+    describe this router's share of the quota.
     """
 
     limit: float

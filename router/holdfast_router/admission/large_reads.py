@@ -13,7 +13,8 @@ from .limiter import TokenBucket
 SMALL_BYTES: Final = 4096
 """Responses up to this size are not counted."""
 BYTES_PER_OPERATION: Final = 2048
-"""The number of bytes that a tenant may read at each router per operation of its rate and burst quotas."""
+"""The factor that converts a tenant's rate and burst quotas from operations to bytes read. The resulting limits apply
+at each router."""
 TRANSLATED_WEIGHT: Final = 4
 """The cost factor for bytes that are read over HTTP or gRPC, which the router has to decode and encode again."""
 RATE_MIN: Final = 100
@@ -30,7 +31,7 @@ class LargeReads:
 
     def __init__(self) -> None:
         self.buckets: dict[int, TokenBucket] = {}
-        """The buckets that may not be full, by tenant. One token is one byte."""
+        """The token bucket of each tenant. One token is one byte, and a tenant without an entry has a full bucket."""
 
     def charge(self, tenant: int, quotas: Quotas, size: int, now: float) -> None:
         rate, burst = max(quotas.rate, RATE_MIN), max(quotas.burst, BURST_MIN)

@@ -17,7 +17,8 @@ ADMITTED: Final = "admitted"
 OVERLOADED: Final = "overloaded"
 OUTCOMES: Final = (ADMITTED, RATE, IN_FLIGHT, OVERLOADED)
 ROWS_PER_OPERATION: Final = 64
-"""The number of rows that a list may scan for the cost of one operation. An empty slot costs a sixteenth of a row."""
+"""The number of lock table rows that a list request may scan for the cost of one operation. Scanning an empty slot
+costs a sixteenth of a row."""
 TELLINGS_PER_OPERATION: Final = 16
 """The number of watch notifications that cost one operation. They are cheap because they share one encoded message."""
 RETRY_S_MIN: Final = 0.01
@@ -67,7 +68,8 @@ class RateLimiter:
         """The number of operations since the router started, by tenant and by outcome (see ``OUTCOMES``)."""
         self._of_deleted = dict.fromkeys(OUTCOMES, 0)
         self._rows: dict[int, int] = {}
-        """The scanned rows that do not yet add up to a whole operation, by tenant."""
+        """The number of rows that each tenant has scanned but not paid for, because they cost less than one
+        operation."""
 
     def start(self) -> None:
         if self._shared is not None:
@@ -116,7 +118,8 @@ class RateLimiter:
         decided(decision)
 
     def charge(self, tenant: int, operations: int) -> None:
-        """Charge the tenant's rate for requests that are never rejected and whose concurrency is limited elsewhere."""
+        """Charge requests against the tenant's rate limit without ever rejecting them. Their concurrency is limited
+        elsewhere."""
         self._rates.charge(tenant, self._quotas[tenant], operations)
 
     def told(self, tenant: int, watchers: int) -> None:
@@ -272,7 +275,8 @@ class LocalLimiter:
         self.bucket(tenant, quotas, now).charge(operations, now)
 
     def rate_limit_status(self, tenant: int, quotas: Quotas) -> RateLimitStatus:
-        """Return the status of this router's share of the quota, which is the most that this router admits."""
+        """Return the rate limit status for this router's share of the tenant's quota. The router admits no more than
+        that share."""
         now = self._clock()
         bucket = self.bucket(tenant, quotas, now)
         reset_s = bucket.full_after_s(now)
@@ -334,7 +338,7 @@ class TokenBucket:
         return True
 
     def charge(self, operations: int, now: float) -> None:
-        """Take tokens for operations that are never rejected. They overdraw the bucket by at most one burst."""
+        """Take tokens for operations that are never rejected. The bucket may be overdrawn, but by at most one burst."""
         self.refill(now)
         self.tokens = max(self.tokens - operations, min(self.tokens, -self.burst))
 
@@ -355,7 +359,7 @@ class TokenBucket:
 
 
 ADMIN_PART: Final = 100
-"""The divisor that turns a tenant's rate and burst into its limits for administrative requests per router."""
+"""A tenant's rate and burst are divided by this number to get its limits for administrative requests at each router."""
 ADMIN_RATE_MIN: Final = 1.0
 ADMIN_BURST_MIN: Final = 20.0
 """The lowest rate and burst for administrative requests, regardless of the tenant's quotas."""

@@ -121,7 +121,8 @@ class Meters:
         return TenantReport(number, rate, [tenant.keys[key].take(key, unix_s - now) for key in used])
 
     def tick(self, is_valid: Callable[[str], object]) -> None:
-        """Start the next interval for measuring rates, and drop the meters of revoked keys with nothing to report."""
+        """Start the next interval for measuring rates, and drop the meters of revoked API keys once all their usage has
+        been reported."""
         now = self._clock()
         for number, tenant in list(self.tenants.items()):
             tenant.samples = (tenant.samples[1], (now, tenant.operations))

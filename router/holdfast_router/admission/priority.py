@@ -1,8 +1,9 @@
 """The budget for priority operations (``docs/internals/overload.md``).
 
-A router does not store what a tenant holds, so it learns this from the responses. An operation is *needed* if it renews
-a lease that is due for renewal, or ends something that existed. Needed operations are free, so a tenant may send as
-many as its leases require. All other operations are *excess* and are paid for from one token bucket per tenant.
+A router does not store what a tenant holds, so it infers a tenant's leases from the responses. An operation is *needed*
+if it renews a lease that is due for renewal, or ends something that existed, such as a hold or a session. Needed
+operations are free, so a tenant may send as many as its leases require. All other operations are *excess* and are paid
+for from one token bucket per tenant.
 
 A request pays in advance and gets a refund for the operations that turn out to be needed. It waits while the bucket is
 too low. How far it may overdraw the bucket depends on the recent excess of its own sender, so a sender that floods the
@@ -25,7 +26,7 @@ from holdfast.protocol.tenants import Quotas
 from .limiter import TokenBucket
 
 EXCESS_PER_RATE: Final = 5
-"""The number of excess operations allowed per second for each unit of the tenant's rate.
+"""The number of excess operations allowed per second for each operation per second in the tenant's rate quota.
 
 This is also the minimum cost of a request, because a separate request costs the service more than one more operation in
 a batch.
@@ -36,14 +37,15 @@ timeout."""
 DUE_PART: Final = 4
 """A lease is due for renewal after its TTL divided by this number. Clients renew after a third of the TTL."""
 RESERVE_BATCHES: Final = 4
-"""The number of full batches by which a sender without excess may overdraw the bucket.
+"""The number of full batches by which a sender with no recent excess operations may overdraw the bucket.
 
 This is in addition to twice the number of leases that the tenant's quotas allow.
 """
 FORGIVEN_PART: Final = 10
-"""A sender's recorded excess decays at the bucket's rate divided by this number."""
+"""The excess operations recorded for a sender are forgotten at the bucket's refill rate divided by this number."""
 TURNOVER_PER_RATE: Final = 3
-"""The number of needed operations that one acquire can cause: the first renewal, a withdrawal and the release."""
+"""The number of needed (free) operations that one acquire can lead to: the first renewal, a withdrawal and the
+release."""
 
 WAITING_MAX: Final = 256
 WAITING_BYTES_MAX: Final = 4 << 20
@@ -54,16 +56,16 @@ CHECK_EVERY_S: Final = 0.01
 """The interval at which waiting requests are checked."""
 FORGET_EVERY_S: Final = 1.0
 FORGOTTEN_MAX: Final = 4096
-"""The maximum number of expired leases that are dropped in one pass."""
+"""The maximum number of expired leases that the router forgets in one cleanup pass."""
 OUTAGE_S: Final = 0.5
-"""The time in flight without a response after which a request is refunded, because an outage is not the sender's
-fault."""
+"""The time after which the cost of an unanswered request is refunded, because an outage is not the sender's fault."""
 
 NO_LEASE: Final = 0
 """The lease key of an operation that does not renew a lease."""
 FAILED: Final = 0
 ENDED: Final = -1
-"""The results of an operation that had no effect and of one that ended something.
+"""The result codes of an operation: ``FAILED`` if it had no effect, and ``ENDED`` if it ended something, such as a
+hold.
 
 A positive result means that the operation renewed its lease, and is the TTL in milliseconds.
 """
@@ -86,19 +88,20 @@ class PriorityRequest:
     decided: Callable[[Overloaded | None], None]
     """The callback that ends a wait. It is called once, with None if the request is admitted or else with the error."""
     is_vital: bool = False
-    """Whether a lease may depend on the request even though the request does not renew a lease."""
+    """Whether keeping a lease may depend on this request, even though the request itself renews none."""
     # The budget sets the remaining fields.
     arrived: float = 0.0
     admitted: float = 0.0
     cost: int = 0
     has_renewal: bool = False
-    """Whether the request renews a lease that is due or that the router does not know."""
+    """Whether the request renews a lease that is due for renewal or is unknown to the router."""
     only_repeats: bool = False
-    """Whether every operation of the request renews a lease that is not due yet."""
+    """Whether every operation of the request renews a lease that is not yet due for renewal."""
     changes_at: float = inf
-    """The time at which the next of the request's leases becomes due, which changes the request's cost."""
+    """The next time at which one of the request's leases becomes due for renewal, which changes the request's cost."""
     due: dict[int, _Lease] | None = None
-    """The previous state of the leases that were due when the request was admitted, or None before admission."""
+    """The previous state of the leases that were due for renewal when the request was admitted. None until the request
+    is admitted."""
 
 
 class _Sender:
@@ -131,7 +134,7 @@ class _Budget:
         self.waiting_bytes = 0
         self.forget_at = now + FORGET_EVERY_S
         self.least_needed = inf
-        """The bucket level that the next waiting request needed at the last check."""
+        """The number of tokens that the bucket must hold to admit the next waiting request, as of the last check."""
 
     def follow(self, quotas: Quotas, groups: int, now: float) -> None:
         self.quotas = quotas
@@ -158,8 +161,8 @@ class _Budget:
         request.only_repeats = not request.has_renewal and NO_LEASE not in request.leases
 
     def tokens_needed(self, request: PriorityRequest, now: float) -> float:
-        """Return the bucket level at which the request is admitted. The level is negative if the request may
-        overdraw."""
+        """Return the number of tokens that the bucket must hold to admit the request. The number is negative if the
+        request may overdraw the bucket."""
         if not request.cost:
             return -inf
         excess = paid = 0.0
@@ -182,7 +185,8 @@ class _Budget:
         return self.bucket.rate / FORGIVEN_PART
 
     def admit(self, request: PriorityRequest, now: float) -> None:
-        """Charge the request's cost, and treat its leases as no longer due so that a second renewal is not free."""
+        """Charge the request's cost. Mark its leases as no longer due for renewal, so that renewing them again is not
+        free."""
         request.admitted, request.due = now, {}
         for key in request.leases:
             lease = self._leases.get(key)
@@ -194,7 +198,7 @@ class _Budget:
         self._senders.setdefault(request.sender, _Sender()).paid += request.cost
 
     def count_excess(self, request: PriorityRequest, results: Sequence[int], now: float) -> int:
-        """Return how many operations were not needed, and remember the leases that were renewed."""
+        """Return the number of excess operations in the request, and remember the leases that it renewed."""
         assert request.due is not None
         self._turnover.refill(now)
         excess = turnover = 0
@@ -278,7 +282,8 @@ class PriorityBudgets:
         self._timer: asyncio.TimerHandle | None = None
 
     def admit_unseen(self, tenant: int, operations: int) -> bool:
-        """Admit a request without inspecting its operations if no request is waiting and the bucket stays half full.
+        """Admit a request without inspecting its operations if no other request is waiting and the bucket would remain
+        at least half full.
 
         Returns whether the request was admitted.
         """
@@ -326,8 +331,8 @@ class PriorityBudgets:
             self._refuse_last(budget, now)
 
     def answered(self, request: PriorityRequest, results: Sequence[int], more_excess: int = 0) -> None:
-        """Refund the needed operations of a completed request. ``more_excess`` is the cost of the rows that it
-        scanned."""
+        """Refund the cost of a completed request's needed operations. ``more_excess`` is an extra charge for the rows
+        that the request scanned."""
         budget, now = self._budgets.get(request.tenant), self._clock()
         if budget is not None:
             budget.settle(request, _cost_of(budget.count_excess(request, results, now) + more_excess), now)

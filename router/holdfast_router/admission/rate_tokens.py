@@ -67,7 +67,8 @@ class _Account:
         """The number of cached tokens. It is negative if batches have taken more tokens than were cached."""
         self.exempt = 0
         self.refused = 0
-        """The numbers of priority operations (``exempt``) and rejected operations since the last Redis call."""
+        """The operation counts since the last Redis call: ``exempt`` counts priority operations, and ``refused`` counts
+        rejected ones."""
         self.ceiling = -1.0
         self.waiting: deque[tuple[int, Decided]] = deque()
         self.waiting_since = 0.0
@@ -192,14 +193,15 @@ class RateTokenCache:
         return not self._accounts
 
     def waiting_since(self, rows: list[Row], now: float) -> float:
-        """Return the time since which the oldest batch of these rows' tenants has waited, or ``now`` if none waits."""
+        """Return when the oldest waiting batch of the tenants in ``rows`` began to wait, or ``now`` if no batch is
+        waiting."""
         accounts = [self._accounts[row.tenant] for row in rows]
         return min((account.waiting_since for account in accounts if account.waiting), default=now)
 
     def rows(self, everything: bool) -> list[Row]:
-        """Return the rows of the next Redis call, and treat the usage in them as reported.
+        """Return the arguments of the next Redis call, one row per tenant, and treat the usage in them as reported.
 
-        The rows cover only the urgent tenants, unless ``everything`` is true.
+        The rows cover only the tenants that need a call urgently, unless ``everything`` is true.
         """
         now = self._clock()
         if everything:
@@ -262,14 +264,15 @@ class RateTokenCache:
         return waiting
 
     def reopen(self, ceilings: list[tuple[int, Quotas, float]]) -> None:
-        """Resume after an outage. Each bucket is capped at its ceiling, because tenants were served during the
-        outage."""
+        """Resume after a Redis outage. Each tenant's shared bucket is capped at the token count in ``ceilings``,
+        because the tenant kept using its quota during the outage."""
         now = self._clock()
         for tenant, quotas, tokens in ceilings:
             self._account(tenant, quotas, now).ceiling = max(tokens, 0.0)
 
     def _forget(self, now: float) -> None:
-        """Drop idle accounts with nothing to request or report. A newly created account would be identical."""
+        """Drop the accounts of idle tenants that have nothing to request from Redis or report to it. No information is
+        lost, because a new account starts in the same state."""
         for tenant, account in list(self._accounts.items()):
             told = not (account.cached or account.exempt or account.refused or account.waiting or account.ceiling >= 0)
             if told and now - account.asked_at >= 2 * IDLE_S and now >= account.booked_until:

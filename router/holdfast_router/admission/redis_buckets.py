@@ -68,7 +68,7 @@ class RedisBuckets:
         self._wake = asyncio.Event()
         self._task: asyncio.Task[None] | None = None
         self.shared = False
-        """Whether Redis currently decides, rather than the local limiter."""
+        """Whether admission decisions are currently based on Redis rather than on the local limiter."""
         self.fallbacks = 0
         self._logged: set[str] = set()
         """The kinds of failure that have been logged since Redis last worked."""
@@ -159,7 +159,7 @@ class RedisBuckets:
                 self._tokens.answered(some, answers)
 
     async def _pause(self, tell_at: float) -> None:
-        """Wait until a tenant needs an urgent call, or until the next regular report is due."""
+        """Wait until a tenant urgently needs a Redis call, or until the next regular report is due."""
         timer = None
         if not self._tokens.idle:
             timer = asyncio.get_running_loop().call_later(max(tell_at - self._clock(), 0.0), self._wake.set)

@@ -21,14 +21,15 @@ EVERY_S: Final = 2.0
 KEPT: Final = 150
 """The number of samples kept per tenant, which covers five minutes."""
 TENANTS_KEPT: Final = 512
-"""The maximum number of tenants with a history. Further tenants get one only while they are being viewed."""
+"""The maximum number of tenants whose samples are kept. Beyond it, a tenant's samples are kept only while the tenant is
+being viewed in the console."""
 OTHERS_LOOKED_AT: Final = 500
-"""The number of tenants without a history that each sample checks for new activity."""
+"""The number of tenants with no stored samples that are checked for new activity each time a sample is taken."""
 WATCHED: Final = 15
 """The number of samples for which a tenant counts as being viewed after a console request."""
 WATCHED_MAX: Final = 1000
 ALL_EVERY: Final = 5
-"""The interval, in samples, at which the nodes are queried for all tenants that have a history."""
+"""The interval, in samples, at which the nodes are queried for the quota usage of all tenants with stored samples."""
 
 Counts = tuple[int, ...]
 """The number of operations with each outcome, in the order of ``OUTCOMES``."""
@@ -59,11 +60,12 @@ class Activity:
         """The sequence number of the latest sample."""
         self._before: dict[int, Counts] = {}
         self._others: Iterator[int] = iter(())
-        """The tenants that remain to be checked for activity. Each sample checks some of them."""
+        """The tenants that remain to be checked for activity. Some of them are checked each time a sample is taken."""
         self._samples: dict[int, deque[Sample]] = {}
         """The samples of each tenant, starting with the tenant that has been idle the longest."""
         self._watched: dict[int, int] = {}
-        """The tenants that are being viewed, mapped to the sample at which that status expires, soonest first."""
+        """The tenants that are being viewed in the console, each with the sample number at which it stops counting as
+        viewed. The earliest comes first."""
         self._used: dict[int, Amounts] = {}
         """The quota usage of the tenants that have samples or are being viewed."""
         self._asking: asyncio.Task[None] | None = None

@@ -44,7 +44,7 @@ EVERY_MS: Final = int(EVERY_S * 1000)
 SIGN_IN_BYTES_MAX: Final = 1024
 """The size limit of a sign-in request. It is small because these requests are unauthenticated."""
 AVERAGED: Final = 5
-"""The number of samples that the tenant list averages."""
+"""The number of samples over which the console's tenant list averages its figures."""
 
 _TYPES: Final = {"html": "text/html", "css": "text/css", "js": "text/javascript", "svg": "image/svg+xml"}
 _SECURITY: Final = {

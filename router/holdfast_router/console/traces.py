@@ -77,7 +77,8 @@ class TraceList(Struct, frozen=True):
 def select(
     traces: Iterable[Trace], query: TraceQuery, prefix: str, *, operator: bool = False
 ) -> tuple[list[TraceView], bool]:
-    """Return the first matching traces that an API key with this prefix may see, and whether there are more."""
+    """Return the first matching traces that the caller may see, given its API key's lock name prefix. Also return
+    whether more traces match."""
     found = list(islice((trace for trace in traces if _matches(trace, query, prefix)), TRACES_SHOWN_MAX + 1))
     return [_view(trace, prefix, operator) for trace in found[:TRACES_SHOWN_MAX]], len(found) > TRACES_SHOWN_MAX
 

@@ -24,7 +24,7 @@ from .records import GroupRequest, InFlight, Outcome, PendingBatch, decode_token
 RETRY_S = 0.02
 """The delay before retrying a node that denied being the leader without naming another leader."""
 _PAUSE_MS = 100
-"""The Retry-After for batches that exceed the resend budget. A busy group has gained more budget by then."""
+"""The Retry-After for batches that exceed the resend budget. It gives the budget of a busy group time to grow again."""
 
 _PAIR = b"\x92"
 """The msgpack header of a :class:`~holdfast.protocol.messages.GroupRequestBody`, which is built from encoded parts."""
@@ -32,7 +32,8 @@ _TRIPLE = b"\x93"
 """The msgpack header of a group request body that also has a trace context."""
 
 PUT_OFF_ROWS: Final = 32
-"""The cost, in rows, of a read that the group postponed and that the client has to resend."""
+"""The cost, in scanned rows, that is charged for a read that the group postponed. The client has to resend such a
+read."""
 
 _AGAIN = "send the same operations again with the same sequence numbers"
 _ELSEWHERE = (Code.NOT_LEADER, Code.OUTCOME_UNKNOWN, Code.NO_SUCH_GROUP)
@@ -49,7 +50,7 @@ class GroupDispatch:
         self.term = 0
         """The highest leader term seen so far."""
         self.level = 0
-        """The level of the group's state, as last reported by its leader."""
+        """The group's level (the version of its state format), as last reported by its leader."""
         self.send_queues = {int(Msg.OPS): SendQueue(group), int(Msg.READ): SendQueue(group)}
         self.breaker = Breaker()
         self._budget = ResendBudget()
@@ -67,8 +68,8 @@ class GroupDispatch:
         self.group_requests: list[GroupRequest] = []
         self.outcomes: list[Outcome] = []
         self.looked: Counter[int] = Counter()
-        """The rows that reads have scanned, by the tenant to charge. The tenant pays even if its caller has
-        disconnected."""
+        """The number of rows that each tenant's reads have scanned. The tenant is charged for them even if the caller
+        has disconnected."""
         self.refusals: Counter[int] = Counter()
         """The number of operations that the router or the group has rejected since the router started, by error
         code."""
@@ -185,7 +186,8 @@ class GroupDispatch:
             self._reject(in_flight, refusal)
 
     def _follow_redirect(self, node: int, leader: int, now: float) -> None:
-        """Handle a response that ``node`` is not the leader. ``leader`` is the leader that the node knows, or 0."""
+        """Handle a "not the leader" response from ``node``. ``leader`` is the leader that the node named, or 0 if it
+        named none."""
         if self.leader != node:
             return
         if leader not in (0, node):
@@ -201,8 +203,8 @@ class GroupDispatch:
             self._reject_one(batch, refusal)
 
     def _reject_one(self, batch: PendingBatch, refusal: Refusal) -> None:
-        """Fail a batch whose last copy was rejected. The outcome is unknown if an earlier copy may have had an
-        effect."""
+        """Fail a batch that was rejected the last time it was sent. Its outcome is unknown if an earlier attempt may
+        have had an effect."""
         if batch.copies > 1:
             text = f"{refusal.message}; an earlier copy may have been executed"
             self._finish(batch, None, Refusal(Code.OUTCOME_UNKNOWN, text))
@@ -260,7 +262,8 @@ class GroupDispatch:
     def expire(self, now: float) -> None:
         """Fail the batches that are past their deadline.
 
-        The outcome of a batch is unknown if a copy may have been executed. Otherwise the batch is rejected.
+        The outcome of a batch is unknown if any attempt to send it may have been executed. Otherwise the batch is
+        rejected.
         """
         self._now = now
         if self.busy:
@@ -362,7 +365,8 @@ SILENT_S: Final = 3.0
 """The time without a response after which the breaker opens. An election takes at most half as long."""
 PROBE_S_MIN: Final = 0.25
 PROBE_S_MAX: Final = 1.0
-"""The bounds of the delay between two probes, which doubles each time. Callers are told to retry at the next probe."""
+"""The minimum and maximum delay between two probes. The delay doubles after each probe, and rejected callers are told
+to retry at the time of the next one."""
 
 
 class Breaker:
@@ -400,7 +404,8 @@ class Breaker:
         self._counted_until = now
 
     def look(self, now: float) -> None:
-        """Count the silence so far, and open the breaker if needed. Call this regularly while a response is due."""
+        """Add up the time without a response so far, and open the breaker if it is too long. Call this regularly while
+        a response is outstanding."""
         self._silent_s += max(now - self._counted_until, 0.0)
         self._counted_until = now
         if not self.open and self._silent_s >= SILENT_S:
@@ -415,7 +420,8 @@ class Breaker:
 
 RATIO: Final = 0.1
 FLOOR: Final = 1_024
-"""The number of batches that may always be resent within ``MEMORY_S``. It covers what a quiet group has in flight."""
+"""The number of batches that may always be resent within ``MEMORY_S``. This is enough to resend everything that a
+lightly loaded group has in flight."""
 MEMORY_S: Final = 10.0
 
 

@@ -81,7 +81,7 @@ class Groups:
     def roles_again(self, groups: Iterable[int]) -> list[GroupRole]:
         """Return a new announcement of the leaders of ``groups``, for callers that may have missed events.
 
-        The announcement makes callers query their tickets. Groups without a leader are omitted.
+        The announcement makes callers ask for the state of their waiting acquires. Groups without a leader are omitted.
         """
         self._announcements += 1
         led = [group for group in groups if self._dispatches[group].leader]

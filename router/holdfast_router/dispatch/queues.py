@@ -33,7 +33,8 @@ RETRY_MS_MIN: Final = 10
 
 
 class SendQueue:
-    """The waiting batches for one group and one message kind, in one fair queue for priority and one for the rest."""
+    """The batches of one message kind that wait to be sent to one group. Priority batches and ordinary batches have
+    separate fair queues."""
 
     def __init__(self, group: int) -> None:
         self._group = group
@@ -41,7 +42,8 @@ class SendQueue:
         self._priority = FairQueue()
         self._others = FairQueue()
         self._priority_lead = 0
-        """The number of operations by which priority batches are ahead of their share since both queues became busy."""
+        """The number of operations that priority batches have sent beyond their share, counted since both queues became
+        non-empty."""
         self.limit = ConcurrencyLimit()
         self.requests_in_flight = 0
 
@@ -177,7 +179,8 @@ class _Flow:
         self.operations = 0
         self.weight = 1
         self.tag = tag
-        """The start tag of the first waiting batch or, if none is waiting, the finish tag of the last batch sent."""
+        """The tenant's fair queueing tag: the start tag of its first waiting batch or, if none is waiting, the finish
+        tag of its last sent batch."""
         self.order = 0
         """The arrival order, which breaks ties between tenants with the same tag."""
         self.in_heap = False
@@ -218,7 +221,7 @@ class FairQueue:
         return self.waiting
 
     def has_room(self, batch: PendingBatch) -> bool:
-        """Return whether the batch's tenant would use no more of the queue than is currently free.
+        """Return whether there is room for the batch. A tenant may use no more of the queue than is currently free.
 
         With this rule (dynamic thresholds; Choudhury and Hahne, 1998), a single tenant can fill half of the queue.
         However many tenants flood the queue, another tenant still finds room.
@@ -349,14 +352,15 @@ LIMIT_MIN: Final = 512
 LIMIT_START: Final = 2_048
 LIMIT_MAX: Final = REQUESTS_IN_FLIGHT_MAX * OPERATIONS_PER_GROUP_REQUEST_MAX
 LITTLE: Final = 64
-"""The number of operations in flight up to which a round trip counts as the unloaded latency."""
+"""A round trip counts as a measurement of the unloaded latency if at most this many operations are in flight."""
 MANY: Final = LIMIT_MIN // 2
-"""The number of operations in flight from which a round trip is used to measure the group's throughput."""
+"""A round trip is used to measure the group's throughput if at least this many operations are in flight."""
 INCREASE: Final = 128
-"""The number of operations by which the limit grows each time a full limit of operations has completed."""
+"""The number of operations by which the concurrency limit grows each time that as many operations as the limit have
+completed."""
 DECREASE: Final = 0.8
 LOWEST_CUT: Final = 0.5
-"""The smallest factor by which a single decrease multiplies the limit."""
+"""The bound on a single decrease: the concurrency limit is never multiplied by a smaller factor than this."""
 TARGET_S_MIN: Final = 0.025
 """The lowest target for the round trip time. Faster group requests are too small to be efficient."""
 TARGET_BASES: Final = 3.0
@@ -389,7 +393,8 @@ class ConcurrencyLimit:
         self.target_s = TARGET_S_MIN
         """The longest round trip time at which the limit still grows."""
         self._base_s = inf
-        """The shortest unloaded round trip in the current window. The next field holds the last earlier measurement."""
+        """The shortest unloaded round trip time in the current window. ``_base_before_s`` holds the last such
+        measurement from an earlier window."""
         self._base_before_s = inf
         self._window_ends = -inf
         self._probing_since = inf
@@ -399,7 +404,7 @@ class ConcurrencyLimit:
         """Return how many of the ``waiting`` operations the next group request may contain.
 
         The last batch of the request may exceed this number. The result is at most half of the limit, so that one
-        request is in transit while the group processes another. It is 0 instead of a small number, because small
+        request is in transit while the group processes another. A small result is rounded down to 0, because small
         requests would only ever make room for more small requests (silly window syndrome, RFC 813).
         """
         allowed = LITTLE if self._probing_since < inf else int(self.limit)

@@ -50,10 +50,12 @@ class PendingBatch(msgspec.Struct, eq=False):
     sends: int = 0
     """The number of times that the batch was sent."""
     copies: int = 0
-    """The number of copies that were sent and not definitely rejected. Any of these copies may take effect."""
+    """The number of times that the batch was sent and not definitely rejected. Any of these attempts may take
+    effect."""
     done: bool = False
     looks: bytes = b""
-    """The kinds of the batch's operations if the tenant is charged for the rows that they scan, or else empty."""
+    """The kinds of the batch's operations. This is empty unless the tenant is charged for the rows that the operations
+    scan."""
     began_s: float = 0.0
     """The arrival time according to ``perf_counter``. The event loop's clock has only millisecond resolution."""
     trace: BatchObserver | None = None

@@ -39,8 +39,8 @@ TAKING_RPCS: Final = ("Acquire", "ForceRelease", "Batch", "BreakTenantLock")
 BEARER: Final = "bearer "
 REQUEST_ID_CHARS_MAX: Final = 255
 MESSAGE_S: Final = 30.0
-"""The time within which an authenticated caller must send its request message. The call occupies a slot while it
-waits."""
+"""The time within which an authenticated caller must send its request message. Until then, the call still counts
+against the limit on concurrent calls."""
 FIRST_MESSAGE_S: Final = 1.0
 """The time that a rejected call waits for its first message before the error is sent."""
 UNREAD_S: Final = 10.0
@@ -317,13 +317,14 @@ def _request_id(context: Context) -> str:
 def is_taken_back(method: MethodDescriptor, message: Any) -> bool:
     """Return whether cancelling this call certainly leaves no effect.
 
-    A cancelled steal can have an effect: the previous holder may lose the lock even if the caller never gets it.
+    Cancelling a call that steals a lock can leave an effect: the previous holder may lose the lock even if the caller
+    never gets it.
     """
     return method.name.startswith(LOOKS) or (isinstance(message, AcquireRequest) and not message.steal)
 
 
 def _may_have_robbed(method: MethodDescriptor, message: Any) -> bool:
-    """Return whether an earlier copy of this call may have taken a lock from its holder. ``message`` is None if the
+    """Return whether an earlier attempt of this call may have taken a lock from its holder. ``message`` is None if the
     request was not read."""
     if isinstance(message, BatchRequest):
         parts = (part for one in message.operations for part in (one.acquire, one.force_release))

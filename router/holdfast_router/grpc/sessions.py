@@ -132,8 +132,8 @@ class _Attached:
     def _check_age(self) -> None:
         """Raise ``Unavailable`` if the client has sent no message for too long.
 
-        Durations in responses count from the latest message. As that message ages, the allowance for clock drift
-        consumes the lease, so the client must attach again.
+        Durations in responses count from the latest message. The older that message is, the more of the lease is
+        deducted to allow for clock drift. Eventually the client must attach again.
         """
         if self._caller.drift_ms(boottime_ms()) > self._ttl_ms / RENEWALS_PER_TTL:
             raise Unavailable(

@@ -105,8 +105,8 @@ class Application:
         self._under_way: dict[asyncio.Task[Any], str] = {}
         """The task of each request in flight, mapped to the id of its API key."""
         self._ended: dict[asyncio.Task[Any], HoldfastError] = {}
-        """The requests that were cancelled because their API key became invalid or their client disconnected, mapped to
-        the error to report."""
+        """The error to report for each request that was cancelled because its API key became invalid or its client
+        disconnected."""
         self._openapi, self._page = _descriptions()
         self._routes = Routes(
             [

@@ -79,9 +79,11 @@ class HttpConnection(asyncio.Protocol):
         self._messages = 0
         """The number of requests that have started on this connection."""
         self._in_message = self._in_head = False
-        """Two flags that are true while the latest request, and its headers, are incomplete."""
+        """``_in_message`` is true until the latest request has been received in full, and ``_in_head`` until its
+        headers have."""
         self._head_bytes = 0
-        """The size of the incomplete headers so far, counted in whole reads."""
+        """The number of bytes received so far for headers that are still incomplete. Each socket read is counted in
+        full."""
         self._unfinished: asyncio.TimerHandle | None = None
         """The timer that closes the connection if a partly received request is not completed in time."""
         self._timed = 0
@@ -371,7 +373,7 @@ class HttpConnection(asyncio.Protocol):
 
     @property
     def is_busy(self) -> bool:
-        """True if a response is pending that is not an open-ended stream."""
+        """True if a request is waiting for its response. Open-ended streams do not count."""
         return bool(self._exchanges) and not self._exchanges[0].is_chunked
 
     def cancel(self) -> None:
@@ -465,7 +467,7 @@ class Exchange:
         self.whole = False
         """True once the whole request, including its body, has been received."""
         self.begun = self.answered = False
-        """Two flags that become true when the response starts and when it is complete."""
+        """``begun`` becomes true when the response starts, and ``answered`` when the response is complete."""
         self.gone = self.has_hung_up = False
         """Two flags: ``gone`` is true once the connection is closed, and ``has_hung_up`` is true if the client closed
         it. A client that has merely become unreachable may still be running."""

@@ -120,7 +120,8 @@ class Endpoint:
         """Return whether cancelling this request certainly leaves no effect. ``asked`` is None if the request has not
         been read yet.
 
-        A cancelled steal can have an effect: the previous holder may lose the lock even if the caller never gets it.
+        Cancelling a request that steals a lock can leave an effect: the previous holder may lose the lock even if the
+        caller never gets it.
         """
         if isinstance(asked, ask.Acquire):
             return not asked.steal

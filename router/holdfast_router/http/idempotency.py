@@ -1,5 +1,5 @@
 """Support for the Idempotency-Key header. A retry gets the response of the first attempt, or waits for it if the first
-attempt is still running. The attempts of one request are called its copies.
+attempt is still running. The code calls the attempts of one request its copies.
 
 Each router caches responses per API key. If a retried acquire reaches another router, the shard group finds the
 existing grant by the request id, which is derived from the Idempotency-Key.
@@ -34,7 +34,8 @@ from .problem_details import details_of
 
 KEPT_MS: Final = 600_000.0
 KEPT_MAX: Final = 100_000
-"""The maximum number of cached responses across all tenants. A tenant that has none may still add one."""
+"""The maximum number of cached responses across all tenants. Even at this limit, a tenant with no cached response may
+add one."""
 KEPT_PER_TENANT_MAX: Final = 10_000
 """The maximum number of cached responses per tenant. A new response evicts that tenant's oldest one."""
 KEPT_BYTES_MAX: Final = 256 << 20
@@ -45,15 +46,16 @@ ANSWER_BYTES_MAX: Final = KEPT_BYTES_PER_TENANT_MAX // 4
 """The size limit of one cached response. A larger response is not cached, because it would evict too many others."""
 _ENTRY_BYTES: Final = 1024
 _DECODED_FACTOR: Final = 4
-"""The ratio of a response's size in memory to its encoded size. Each response also counts ``_ENTRY_BYTES``."""
+"""The ratio of a response's size in memory to its encoded size. A fixed overhead of ``_ENTRY_BYTES`` is added for each
+response."""
 UNDER_WAY_PER_TENANT_MAX: Final = 4_096
 """The per-tenant limit on idempotent requests in flight. They need their own limit because they keep running after
 their clients disconnect."""
 KEY_PATTERN: Final = r'[!-~]+|"[ -~]*"'
 KEY_CHARS_MAX: Final = 255
 ABANDONED_S: Final = 5.0
-"""The time for which a request keeps running after its last client has disconnected. It is longer than a request takes
-when it does not wait for a lock."""
+"""The time for which a request keeps running after its last client has disconnected. This is long enough for any
+request that does not wait for a lock."""
 
 
 _Outcome = Struct | HoldfastError
@@ -64,13 +66,14 @@ class _Entry:
 
     def __init__(self, caller: Caller, fingerprint: bytes, task: asyncio.Task[_Outcome]) -> None:
         self.caller = caller
-        """The caller that sent the first copy. Any grants belong to this caller."""
+        """The caller that sent the first attempt of the request. Any locks that the request acquires belong to this
+        caller."""
         self.fingerprint = fingerprint
         self.task = task
         self.ended: HoldfastError | None = None
         """The error to report if the request was cancelled before it had a result."""
         self.listeners = 0
-        """The number of copies whose clients are waiting for the response."""
+        """The number of attempts of this request whose clients are still waiting for the response."""
         self.is_told = False
         """True once at least one client has received the response."""
         self.leaving: asyncio.TimerHandle | None = None
@@ -80,17 +83,18 @@ class _Entry:
 
 @dataclass(frozen=True, slots=True)
 class First:
-    """The result of the first copy of a request, as handed to one of its copies."""
+    """The result of a request's first attempt, as returned to that attempt or to a retry."""
 
     answer: Struct
     age_ms: float
-    """The time between the arrival of the first copy and of this one. It is 0 for the first copy."""
+    """The time between the arrival of the first attempt and the arrival of this one. It is 0 for the first attempt."""
     told: Callable[[bool], None]
-    """A callback that must be called exactly once, with True if this copy's client received the response."""
+    """A callback that must be called exactly once, with True if the client of this attempt received the response."""
 
 
 class _OfTenant:
-    """The bookkeeping for one tenant. Each entry is either in flight or listed in ``answered``, oldest first."""
+    """The cache's bookkeeping for one tenant. Each of the tenant's requests is either in flight or listed in
+    ``answered``, oldest first."""
 
     __slots__ = ("answered", "kept_bytes", "under_way")
 
@@ -106,7 +110,7 @@ class FirstAnswers:
 
     def __init__(self) -> None:
         self._entries: OrderedDict[bytes, _Entry] = OrderedDict()
-        """The entries by request id, in order of arrival."""
+        """The cache entries by request id, in order of arrival."""
         self._tenants: dict[int, _OfTenant] = {}
         self._kept_bytes = 0
 
@@ -118,7 +122,7 @@ class FirstAnswers:
     async def once(
         self, caller: Caller, operation: str, asked: Struct, carry_out: Callable[[], Awaitable[Struct]]
     ) -> First:
-        """Run the request unless an earlier copy has already started it, and return the result of that first run.
+        """Run the request unless an earlier attempt has already started it, and return the result of that first run.
 
         Errors that changed nothing are not cached. If all clients disconnect before any of them receives the response,
         the request is abandoned after ``ABANDONED_S``: a waiter leaves its queue and a grant is released.
@@ -160,7 +164,7 @@ class FirstAnswers:
         return entry.task.result()
 
     def _told(self, entry: _Entry, is_there: bool) -> None:
-        """Record that one copy has finished, and whether its client received the response."""
+        """Record that one attempt of the request has finished, and whether its client received the response."""
         entry.listeners -= 1
         if is_there:
             entry.is_told = True
@@ -218,14 +222,14 @@ class FirstAnswers:
             self._forget(next(iter(self._over_its_share(mine).answered)))
 
     def _over_its_share(self, mine: _OfTenant) -> _OfTenant:
-        """Return a tenant that uses more than an equal share of the memory: ``mine`` if it does, otherwise the
-        largest."""
+        """Return a tenant that uses more than an equal share of the cache's memory. Prefer ``mine`` if it is over its
+        share, and otherwise choose the tenant that uses the most."""
         if mine.kept_bytes * len(self._tenants) > KEPT_BYTES_MAX:
             return mine
         return max(self._tenants.values(), key=lambda tenant: tenant.kept_bytes)
 
     def _forget(self, request: bytes) -> None:
-        """Remove the entry of a completed request."""
+        """Remove a completed request from the cache."""
         tenant = self._entries.pop(request).caller.tenant
         mine = self._tenants[tenant]
         size = mine.answered.pop(request)
@@ -294,7 +298,7 @@ def request_id(principal: Principal, key: str) -> bytes:
 
 
 async def told_again(operations: Operations, caller: Caller, answer: Struct, age_ms: float) -> Struct:
-    """Return the cached response for a retry that arrived ``age_ms`` after the first copy.
+    """Return the cached response for a retry that arrived ``age_ms`` after the first attempt.
 
     Grants are checked again, because they may have been released or stolen. Raises :class:`NotHeld` if the grant is no
     longer valid, and any error from the check itself.

@@ -154,7 +154,8 @@ def _fields_within(kind: Any) -> frozenset[str]:
 
 
 def _plain(value: Any, fields: frozenset[str]) -> Any:
-    """Normalize JSON from other languages: convert 30000.0 to an integer, and drop ``fields`` whose value is null."""
+    """Normalize JSON written by clients in other languages: convert whole floats such as 30000.0 to integers, and drop
+    any of ``fields`` whose value is null."""
     if isinstance(value, float) and value.is_integer():
         return int(value)
     if isinstance(value, list):
@@ -269,7 +270,7 @@ def _hint(error: str, given: Any, kind: Any) -> str:
 
 
 def _part(given: Any, kind: Any, operation: str | None) -> tuple[Any, Any]:
-    """Return the value that an error refers to, and its type. This is one operation of a batch, or the whole
+    """Return the value that an error refers to, and its type. The value is either one operation of a batch or the whole
     request."""
     if operation is None or kind is not Batch:
         return given, kind

@@ -124,7 +124,8 @@ def refused(error: HoldfastError, *, definite: bool = True, replayed: bool = Fal
 def refused_unread(error: HoldfastError, scope: Scope) -> Answer:
     """Return the error response for a request whose body has not been read.
 
-    A request with an Idempotency-Key may be the retry of a steal that took effect, so its error is not definite.
+    A request with an Idempotency-Key may be the retry of a request that has already stolen a lock, so the error cannot
+    promise that nothing changed.
     """
     return refused(error, definite=all(name != b"idempotency-key" for name, _ in scope["headers"]))
 

@@ -93,8 +93,8 @@ class HttpServer:
             await asyncio.sleep(0.01)
 
     def let_go(self) -> None:
-        """Cancel abandoned requests while the groups are still reachable, and end all hold streams without releasing
-        their locks."""
+        """Cancel abandoned requests while the groups are still reachable, and end all ``/v1/hold`` streams without
+        releasing their locks."""
         self._application.close()
 
     async def close(self) -> None:

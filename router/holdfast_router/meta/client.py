@@ -43,7 +43,7 @@ from ..dispatch.records import Outcome, PendingBatch
 from .directory import Directory
 
 CHANGE_WAIT_S: Final = 10.0
-"""The total time for which a change is retried."""
+"""The total time for which an administrative change is retried."""
 TRY_S: Final = 3.0
 PAUSE_S: Final = 0.05
 TEXT_MAX: Final = 256
@@ -201,14 +201,14 @@ def _changed_of(answers: Answers) -> Changed:
 
 NO_SLOT = 0xFFFF
 AGAIN_S: Final = 0.02
-"""The delay before an operation is resent that its group could not complete yet."""
+"""The delay before resending an operation that the group could not complete yet."""
 _MOVED: Final = bytes([Status.MOVED])
 
 T = TypeVar("T")
 
 
 class InternalCall:
-    """Stands in for the caller of a batch that the router itself has sent, and receives its outcome."""
+    """A stand-in for the caller of a batch that the router itself has sent. It receives the batch's outcome."""
 
     __slots__ = ("_answer",)
 

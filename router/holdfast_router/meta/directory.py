@@ -58,14 +58,15 @@ class Directory:
         self._clock = clock
         self.silence_s = silence_s
         self.fresh_until = -math.inf
-        """The time on ``clock`` at which the copy becomes stale, unless another heartbeat arrives first."""
+        """The time on ``clock`` at which the router's copy of the meta group's state becomes stale, unless another
+        heartbeat arrives first."""
         self.record: MetaRecord | None = None
         """The meta group's latest state, without the tenants."""
         self.routers = 1
         """The number of live routers, including this one, as counted by the meta group's leader."""
         self.tenants: dict[int, Tenant] = {}
         self.quotas = _QuotasOfAll()
-        """The quotas by tenant number. A tenant's entry remains the same object until the tenant changes."""
+        """The quotas by tenant number. The same object is returned for a tenant until that tenant changes."""
         self.meters = Meters(clock)
         self._by_id: dict[str, Tenant] = {}
         self._keys: dict[str, tuple[Tenant, ApiKey]] = {}
@@ -76,7 +77,8 @@ class Directory:
     # Updates from the meta group.
 
     def adopt(self, record: MetaRecord) -> bool:
-        """Replace the state with a complete record if the record is newer, and return whether it was."""
+        """Replace the state with a complete record from the meta group if that record is newer. Return whether the
+        state was replaced."""
         if self.record is not None and record.version <= self.record.version:
             return False
         before = self.tenants
@@ -86,7 +88,7 @@ class Directory:
         return True
 
     def follow(self, delta: MetaDelta) -> bool:
-        """Apply an incremental update if it fits the current version, and return whether it was applied."""
+        """Apply an incremental update if it follows on from the current version. Return whether it was applied."""
         if self.record is None or not delta.base <= self.record.version < delta.version:
             return False
         update = {"nodes": delta.nodes, "groups": delta.groups, "table": delta.table}
@@ -160,7 +162,8 @@ class Directory:
 
     @property
     def fresh_for_s(self) -> float:
-        """The number of seconds until the copy becomes stale, unless another heartbeat arrives first."""
+        """The number of seconds until the router's copy of the meta group's state becomes stale, unless another
+        heartbeat arrives first."""
         return max(self.fresh_until - self._clock(), 0.0)
 
     @property
@@ -168,7 +171,8 @@ class Directory:
         return self._clock() < self.fresh_until
 
     def check_fresh(self) -> None:
-        """Raise :class:`Unavailable` if the copy is stale, in which case no new work may be admitted."""
+        """Raise :class:`Unavailable` if the router's copy of the meta group's state is stale. No new work may be
+        admitted then."""
         if not self.is_fresh:
             raise Unavailable("this router has lost the meta group and accepts no new work: try another router")
 

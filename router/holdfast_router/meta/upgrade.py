@@ -29,7 +29,7 @@ class _Group(msgspec.Struct):
 
 
 class _Node(msgspec.Struct):
-    """The parts of a node's status that an upgrade needs. Releases that predate levels omit these fields."""
+    """The fields of a node's status that an upgrade needs. Nodes whose release predates levels omit them."""
 
     levels: tuple[int, int] = (OLDEST, OLDEST)
     older: list[str] = []

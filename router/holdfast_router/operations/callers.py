@@ -18,8 +18,8 @@ from holdfast.protocol.tenants import Principal
 class Caller(Struct, frozen=True):
     principal: Principal
     arrived_ms: float
-    """The arrival time of the request, on a clock that keeps running during suspend. Durations in the response count
-    from this time."""
+    """The arrival time of the request, on a clock that keeps running while the machine is suspended. Durations in the
+    response count from this time."""
     address: str = ""
     """The caller's network address, for the audit log."""
     request: bytes = b""
@@ -47,8 +47,8 @@ class Caller(Struct, frozen=True):
         return replace(self, request=blake2b(self.request + at.to_bytes(4, "big"), digest_size=16).digest())
 
     def expires_in_ms(self, until_ms: float) -> int:
-        """Return the time from the request until ``until_ms``, reduced because the caller's clock may drift by
-        ``DRIFT``."""
+        """Return the time from the request's arrival until ``until_ms``. The result is reduced because the caller's
+        clock may drift by ``DRIFT``."""
         return max(int((until_ms - self.arrived_ms) * (1.0 - DRIFT)), 0)
 
     def drift_ms(self, now_ms: float) -> int:

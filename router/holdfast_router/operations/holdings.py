@@ -19,12 +19,15 @@ from holdfast.protocol.frames import Reason
 from .requests import Grant, Renewed, Told
 
 LOOKS_PER_TTL: Final = 12
-"""The number of times per TTL that the stream checks whether the lease was renewed. It is renewed three times per
-TTL."""
+"""The number of times per TTL that the stream checks whether the lease was renewed. The lease itself is renewed three
+times per TTL."""
 DELIVERY_PART: Final = 0.1
 DELIVERY_MS_MAX: Final = 1000
-"""The upper limit of the time allowed for delivering an event, which is otherwise ``DELIVERY_PART`` of the TTL. It is
-subtracted from ``expires_in_ms``, because a caller of a non-resumable hold counts from the event's arrival."""
+"""The time allowed for delivering an event is ``DELIVERY_PART`` of the TTL, but at most this value.
+
+That time is subtracted from ``expires_in_ms``, because the caller of a non-resumable hold counts from the event's
+arrival.
+"""
 
 
 class Lost(Told, frozen=True, kw_only=True):

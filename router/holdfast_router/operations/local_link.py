@@ -126,7 +126,7 @@ class LocalLink:
 
 
 class Links:
-    """The links of all tenants. Each link is created on its tenant's first request."""
+    """The :class:`LocalLink` of each tenant, which is created on the tenant's first request."""
 
     def __init__(
         self, listener: ClientListener, table: Callable[[], SlotTable | None], roles: Callable[[], list[GroupRole]]
@@ -197,7 +197,8 @@ V = TypeVar("V")
 async def gather_page(
     core: ClientCore, kind: Kind, start: Cursor, limit: int, shape: type[P], rows_of: Callable[[P], list[V]]
 ) -> tuple[list[tuple[int, V]], Cursor | None]:
-    """Return up to ``limit`` rows from ``start``, each with its group number, and the cursor of the next page, if any.
+    """Return up to ``limit`` rows from ``start``, each with its group number. Also return the cursor of the next page,
+    if there is one.
 
     Each group is read at most once, because a page is charged as a single read and a group may scan many rows to return
     a few.

@@ -52,8 +52,11 @@ from .sessions import check_unsealed, keep_part
 from .signed_text import CURSOR, SESSION, Cursor, SessionKey, TextSigner
 
 DRIFT_PART_MAX: Final = 0.05
-"""The largest fraction of a TTL that clock drift may consume during a wait. Above it, the lease is extended before the
-grant is returned. Otherwise a short lease could already be expired when it reaches the caller."""
+"""The largest fraction of a TTL that may be deducted for clock drift after waiting for a lock.
+
+If more would be deducted, the lease is extended before the grant is returned. Otherwise a short lease could already be
+expired when it reaches the caller.
+"""
 HANG_UP_MS: Final = 20
 """The time that a release waits for a ``/v1/hold`` caller on this router to disconnect. It is short because some
 clients release their own lock by LockID and disconnect only after they receive the response."""
@@ -227,7 +230,8 @@ class LockOperations:
 
 
 class _ReliedOn:
-    """A listener that does nothing. Having one marks a hold as relied on, so a release by LockID only revokes it."""
+    """A listener that does nothing. A hold with a listener counts as in use, so a release by LockID revokes the hold
+    instead of freeing it immediately."""
 
     def hold_lost(self, reason: Reason, text: str) -> None: ...
 
@@ -280,7 +284,8 @@ async def _hand_over(core: ClientCore, hold: Hold, session: bytes) -> float:
 
 
 async def _extend(core: ClientCore, hold: Hold, session: SessionKey | None, ttl_ms: int) -> float:
-    """Extend the lease and return its new deadline. For a session, only the part in the lock's group is extended."""
+    """Extend the lease and return its new deadline. For a session, only its lease in the lock's shard group is
+    extended."""
     if session is not None:
         return (await keep_part(core, hold.group, replace(session, ttl_ms=ttl_ms), 0)).until_ms
     answer = await ask(core, Kind.RENEW, hold.name, hold.token, ttl_ms=ttl_ms)

@@ -24,7 +24,7 @@ from .requests import Batch, Leased
 T = TypeVar("T")
 
 WAIT_S_MAX: Final = 4.0
-"""The longest time that a request waits for budget before it is rejected."""
+"""The longest time that a request waits for the tenant's priority budget before it is rejected."""
 _RENEWING: Final = (Kind.RENEW, Kind.KEEPALIVE)
 _NAMING_A_LEASE: Final = ("lock_id", "name", "token", "session")
 

@@ -159,12 +159,12 @@ def kind_of(asked: type[Struct]) -> Kind:
 
 
 RESERVE_PART: Final = 8
-"""The divisor that sets the reserve: one slot in this many is kept for priority operations (see
+"""One in this many slots for concurrent calls is reserved for priority operations (see
 ``holdfast.protocol.frames``)."""
 
 
 class _Slots:
-    """A pool of slots that tenants share using dynamic thresholds (Choudhury and Hahne, 1998).
+    """A pool of slots for concurrent calls, which tenants share using dynamic thresholds (Choudhury and Hahne, 1998).
 
     A tenant may take a slot only while it uses fewer slots than are free. A single tenant can therefore take half of
     the pool, and the next tenant half of the rest.

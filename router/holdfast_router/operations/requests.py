@@ -433,8 +433,8 @@ class Batch(Asked, frozen=True, kw_only=True):
 def takes_from_holder(asked: object) -> bool:
     """Return whether a request steals or breaks a lock.
 
-    If such a request has a request id, none of its errors is definite, because an earlier copy may have taken the lock
-    through another router.
+    If such a request has a request id, no error can promise that nothing changed, because an earlier attempt may have
+    taken the lock through another router.
     """
     if isinstance(asked, Batch):
         return any(map(takes_from_holder, asked.operations))

@@ -1,8 +1,8 @@
-"""Resumable holds: locks of ``/v1/hold`` that outlast their connection.
+"""Resumable holds: locks that are acquired through ``/v1/hold`` and stay held after the connection closes.
 
-The router's core does not own such a hold. The router renews it by its token, as any router can, so no router releases
-or cancels a hold that was resumed elsewhere. The group sends its ``LOST`` events only to the client that acquired the
-hold, so the router learns of a loss by watching the name.
+The router's internal SDK client does not own such a hold. Instead, the router renews it by its token, which any router
+can do. As a result, no router releases or cancels a hold that was resumed elsewhere. The group sends its ``LOST``
+events only to the client that acquired the hold, so the router learns of a loss by watching the lock.
 """
 
 from __future__ import annotations
@@ -38,8 +38,8 @@ PAST_HOLDS: Final = 16
 
 
 class HoldSecrets:
-    """Creates and checks the secrets of resumable grants. It uses its own key, because SDKs know the key that signs
-    LockIDs."""
+    """Creates and checks the secrets of resumable grants. It uses a separate signing key, because SDKs know the key
+    that signs LockIDs."""
 
     def __init__(self, cluster_secret: str) -> None:
         self._key = blake2b(cluster_secret.encode(), digest_size=32, person=b"holdfast hold").digest()
@@ -164,7 +164,7 @@ class HeldNames:
         self._names: dict[tuple[ClientCore, str], _HeldName] = {}
 
     def add(self, holding: ResumableHolding) -> None:
-        """Add a holding, and end an older one of the same grant."""
+        """Add a holding. If this router already has a holding for the same grant, end the older one."""
         key = (holding.core, holding.name)
         if key not in self._names:
             self._names[key] = _HeldName(*key)
@@ -187,11 +187,12 @@ class HeldNames:
 
 
 class _HeldName:
-    """Watches one lock on behalf of its holdings. If the watch misses a loss, the next renewal detects it."""
+    """Watches one lock on behalf of its resumable holds. If the watch misses the loss of a hold, the next renewal
+    detects it."""
 
     def __init__(self, core: ClientCore, name: str) -> None:
         self.holdings: dict[int, ResumableHolding] = {}
-        """The holdings by their tokens."""
+        """The resumable holds of this lock, by fencing token."""
         self._core = core
         self._name = name
         self._watch: Watch | None = None

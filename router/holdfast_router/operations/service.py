@@ -109,8 +109,11 @@ class Operations:
         self._meters = administration.meters
         self._links = Links(listener, table, roles)
         self._holding_links = Links(listener, table, roles)
-        """The internal clients for ``/v1/hold``. They are separate from the clients that release by LockID, so that
-        even below level 5 a group treats such a release as a revocation and does not free the lock immediately."""
+        """The internal clients for ``/v1/hold``.
+
+        A release by LockID goes through a different client. Even below level 5, the group therefore treats that release
+        as a revocation and does not free the lock immediately.
+        """
         self._admission = AdmissionGuard(limiter)
         self._budgets = budgets
         self._read_refusal = read_refusal
@@ -250,8 +253,8 @@ class Operations:
     async def _audit_if_immediate_steal(
         self, caller: Caller, asked: Taking, acquire: Callable[[Caller, Taking], Awaitable[R]]
     ) -> R:
-        """Run an acquire. If it is a steal that does not wait for the holder, write an audit record first and record
-        the outcome afterwards."""
+        """Run an acquire. If it steals the lock without waiting for the holder to stop, write an audit record first and
+        record the outcome afterwards."""
         if not asked.now:
             return await acquire(caller, asked)
         check_permission(caller.principal, KeyRole.ADMIN, asked.name)

@@ -1,8 +1,8 @@
 """Operations on sessions. A session has one lease, called a part, in every group. Parts are addressed by the session
 id, so any router can serve any session.
 
-A session is opened in all groups at once. If a group has no part, the session is therefore lost. It cannot mean that
-the session has not reached that group yet.
+A session is opened in all groups at once. A missing part therefore always means that the session is lost, and never
+that the session has yet to reach that group.
 """
 
 from __future__ import annotations
@@ -49,8 +49,11 @@ from .signed_text import CURSOR, SESSION, Cursor, SessionKey, TextSigner
 T = TypeVar("T")
 
 OPENING_MS: Final = 5_000
-"""The initial TTL of a session that is opened with a request id. All groups must open their parts within this time. It
-is longer than a leader election, but short, because the parts of a rejected session count against the quota until then.
+"""The initial TTL of a session that is opened with a request id. The session must be opened in all groups within this
+time.
+
+The TTL is longer than a leader election. It is kept short because a session that one group rejects still counts against
+the quota in the other groups until it expires.
 """
 
 _DIGITS_MAX: Final = len(str(TOKEN_MAX))
@@ -99,7 +102,7 @@ class SessionOperations:
         return min(answer.until_ms for answer in answers)
 
     def _take_back(self, core: ClientCore, number: bytes) -> None:
-        """End the parts of a session that the caller will never receive. Parts in unreachable groups are left to
+        """End a session that the caller will never receive, in every reachable group. In the other groups it is left to
         expire."""
         for group in core.all_groups():
             group.writes.call(NOBODY, int(Kind.END), options=Options(session=number, now=True))
@@ -180,11 +183,11 @@ class SessionOperations:
 
 
 async def _open_once(core: ClientCore, options: Options, ttl_ms: int, longest_ms: int) -> tuple[SessionKey, float]:
-    """Open the single session that all copies of a request share, and return its key and lease deadline.
+    """Open the single session that all attempts of a request share, and return its key and lease deadline.
 
-    A failure is not rolled back, because the caller of another copy may already hold locks in the session. Instead,
-    parts start with a short TTL and get the full TTL only when every group has one. If a group rejects the session, the
-    other parts soon expire.
+    A failure is not rolled back, because the caller of another attempt may already hold locks in the session. Instead,
+    the session starts with a short TTL and gets its full TTL only once it is open in every group. If one group rejects
+    the session, it soon expires in the others.
     """
     # Check the quota here: the short initial TTL always passes it, and keepalives are shortened silently.
     if ttl_ms > longest_ms:
@@ -205,7 +208,8 @@ async def _open_once(core: ClientCore, options: Options, ttl_ms: int, longest_ms
 
 
 async def _confirm(core: ClientCore, group: GroupClient, key: SessionKey, view: HoldsView) -> Kept:
-    """Extend the part that ``view`` shows to the session's TTL, and seal it if the group can."""
+    """Extend the session to its full TTL in the group that ``view`` came from. If the group supports SEAL, also store
+    the session's incarnation there."""
     if not key.is_sealed or view.opened_by is None:
         return await keep_part(core, group, key, 0)
     client, lease = view.opened_by
@@ -223,11 +227,12 @@ def _check_opened(answers: list[Answer], *fine: Status) -> None:
 class Kept(Struct, frozen=True):
     until_ms: float
     changed: bool
-    """True if the part's locks have changed since the change number that the caller sent."""
+    """True if the session's locks in this group have changed since the change number that the caller sent."""
 
 
 async def keep_part(core: ClientCore, group: GroupClient, key: SessionKey, change: int) -> Kept:
-    """Extend a session's part in one group by its TTL. ``change`` is the last change number that the owner has seen."""
+    """Extend a session by its TTL in one group. ``change`` is the last change number that the session's owner has
+    seen."""
     options = Options(session=key.reference)
     return _kept(await ask(core, Kind.KEEPALIVE, "", change, options, group=group, ttl_ms=key.ttl_ms))
 
@@ -239,12 +244,12 @@ def _kept(answer: Answer) -> Kept:
 
 
 async def _views(core: ClientCore, session: bytes, token: int) -> dict[int, HoldsView]:
-    """Return the view of the session's part in each group, by group number."""
+    """Return the session's state in each group, by group number."""
     return dict(await _all_of(_holds(core, group, session, token) for group in core.all_groups()))
 
 
 def _incarnation(views: dict[int, HoldsView]) -> bytes:
-    """Compute :attr:`SessionKey.incarnation` from the views of all parts."""
+    """Compute :attr:`SessionKey.incarnation` from the session's state in all groups."""
     parts = [view.opened_by for view in views.values()]
     return b"" if None in parts else blake2b(encode(parts), digest_size=INCARNATION_BYTES).digest()
 
@@ -253,8 +258,7 @@ async def check_unsealed(core: ClientCore, key: SessionKey) -> None:
     """Raise ``SessionLost`` if this session was opened below level 5 and a later session has taken over its id.
 
     The groups cannot tell the two sessions apart. Call this before an operation, to protect the later session. Call it
-    again afterwards: if the part is still the original one, it was also the original one when the operation was
-    applied.
+    again afterwards: if the id still belongs to the original session, it also did when the operation was applied.
     """
     if key.incarnation and not key.is_sealed:
         _check_incarnation(key, await _views(core, key.session, WITHOUT_ROWS))
@@ -284,7 +288,7 @@ def _lost(view: HoldsView, prefix: str) -> list[LostLock]:
 
 
 def _names_all_lost(view: HoldsView, known: int) -> bool:
-    """Return whether ``view.lost`` lists every loss since the change number ``known``.
+    """Return whether ``view.lost`` lists every lock that the session has lost since the change number ``known``.
 
     Another keepalive may have acknowledged some losses, for example one from a stream whose responses never arrived.
     """
@@ -341,7 +345,8 @@ async def _keep_parts(core: ClientCore, key: SessionKey, known: dict[int, int]) 
 
 
 def _after(ended: Iterable[Answer | Kept | BaseException]) -> AbstractContextManager[None]:
-    """Return a context that marks errors as not definite if any group has already applied the operation."""
+    """Return a context manager that marks errors as not definite (the request may have had an effect) if any group has
+    already applied the operation."""
     return after_a_change() if any(isinstance(each, Kept) or _is_ok(each) for each in ended) else nullcontext()
 
 

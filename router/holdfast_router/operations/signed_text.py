@@ -22,10 +22,11 @@ class SessionKey(msgspec.Struct, array_like=True, frozen=True, omit_defaults=Tru
     ttl_ms: int
     """The session's TTL. It is part of the handle so that every router knows it and keepalives need not send it."""
     incarnation: bytes = b""
-    """A value that distinguishes this session from a later one with the same id, which a delayed retry can open. It is
-    empty if no retry is possible, or if the nodes were too old to report it."""
+    """A value that distinguishes this session from a later one with the same id, which a delayed retry can open. The
+    value is empty if no retry is possible, or if the nodes were too old to report it."""
     is_sealed: bool = False
-    """True if the groups know the incarnation and check it themselves, which they can do from level 5 on."""
+    """True if the groups have stored the session's incarnation and check it themselves. This requires level 5 or
+    later."""
 
     @property
     def reference(self) -> bytes:

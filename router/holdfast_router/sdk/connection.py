@@ -69,7 +69,7 @@ class ClientConnection:
         self.admitted = 0
         """The number of operations in flight that the rate limiter has admitted."""
         self.budgeted: dict[PendingBatch, tuple[PriorityRequest, OperationBatch]] = {}
-        """The priority batches in flight that the tenant's priority budget has assessed."""
+        """The connection's priority batches in flight whose cost the tenant's priority budget has computed."""
         self.paused = False
         self.penalized = False
         """Whether reading is briefly paused because the client retried too early."""
@@ -154,7 +154,8 @@ class ClientConnection:
     def refuse_for_load(
         self, group: int, request: int, refusal: Refusal, kind: int, time_left_s: float, size: int
     ) -> None:
-        """Reject a batch like :meth:`refuse`. During a penalty, remember the error so that similar batches reuse it."""
+        """Reject a batch like :meth:`refuse`. While the client is penalized for retrying too early, remember the error
+        and reuse it for similar batches."""
         self.refuse(group, request, refusal)
         if self.penalized:
             self.retry_abuse.remember(refusal, group, kind, time_left_s, size)
@@ -166,7 +167,8 @@ class ClientConnection:
 
 
 EARLY_MAX: Final = 16
-"""The number of consecutive early retries that are tolerated. They may have been sent before the first rejection."""
+"""The number of consecutive retries before Retry-After that are tolerated, because the client may have sent them before
+it saw the first rejection."""
 PENALTY_S: Final = 0.05
 """The time for which reading pauses when a client retries too early. This also delays its releases and keepalives."""
 
@@ -188,8 +190,8 @@ class RetryAbuse:
         self._early: dict[int, int] = {}
         """The number of consecutive early retries, by group."""
         self._last: dict[tuple[int, int], tuple[Refusal, float, int]] = {}
-        """The last overload rejection during a penalty, by group and message kind, with the batch's time left and
-        size."""
+        """The last overload rejection while the client was penalized, by group and message kind. Each is stored with
+        the rejected batch's size and the time left until its deadline."""
 
     def refused(self, group: int, retry_after_ms: int, now: float) -> bool:
         """Record a rejection with a Retry-After, and return whether the client has retried too early too often."""
@@ -199,12 +201,13 @@ class RetryAbuse:
         return early > EARLY_MAX
 
     def remember(self, refusal: Refusal, group: int, kind: int, time_left_s: float, size: int) -> None:
-        """Remember a rejection during a penalty, with the size in bytes and the time left of the rejected batch."""
+        """Remember a rejection while the client is penalized, together with the batch's size in bytes and the time left
+        until its deadline."""
         self._last[group, kind] = refusal, time_left_s, size
 
     def same_refusal(self, group: int, kind: int, time_left_s: float, size: int) -> Refusal | None:
-        """Return the remembered rejection if this batch is at least as large and has no more time left, or else
-        None."""
+        """Return the remembered rejection if it also applies to this batch, or else None. It applies if this batch is
+        at least as large as the rejected one and has no more time left."""
         last = self._last.get((group, kind))
         return last[0] if last is not None and time_left_s <= last[1] and size >= last[2] else None
 

@@ -292,7 +292,8 @@ When the route table is full, the queries that these callers send in response ev
 """
 
 Route = tuple[int, int, int]
-"""The group, tenant and client number. The tenant is included so that no client receives another tenant's events."""
+"""The key by which events are routed: (group, tenant, client number). The tenant is included so that no client receives
+another tenant's events."""
 
 _UNREGISTERED = bytes([Status.UNREGISTERED])
 
@@ -325,7 +326,8 @@ class Routes:
         self._routes_of: dict[ClientConnection, set[Route]] = {}
 
     def learn(self, group: int, batch: PendingBatch, caller: ClientConnection, answers: bytes) -> None:
-        """Record that the batch's client uses the connection ``caller``, which is receiving the batch's results."""
+        """Record that events for the batch's client go to the connection ``caller``, which is receiving the batch's
+        results."""
         number = batch.client
         if number == 0:
             return

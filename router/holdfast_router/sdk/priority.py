@@ -37,12 +37,14 @@ def leases_of(group: int, batch: OperationBatch) -> list[int]:
 
 
 def is_vital(batch: OperationBatch) -> bool:
-    """Return whether a lease may depend on the batch. After ``CHANGED``, a client needs a HOLDS result to extend it."""
+    """Return whether keeping a lease may depend on the batch. This is true of a HOLDS read, because a client whose
+    keepalive returned ``CHANGED`` needs that read's result to extend its lease."""
     return _HOLDS in batch.kinds
 
 
 def only_withdraws_offers(batch: OperationBatch) -> bool:
-    """Return whether the batch has only withdrawals without a token, which SDK 0.4.0 sends as priority operations."""
+    """Return whether the batch contains only WITHDRAW operations without a token. SDK 0.4.0 sends these as priority
+    operations."""
     return batch.kinds.count(_WITHDRAW) == len(batch.kinds) and not any(batch.tokens)
 
 

@@ -54,7 +54,8 @@ CLAIMED_NAMES_PER_OPERATION: Final = 16
 DECODED_BYTES: Final = 256
 """The memory that a decoded operation uses while its batch waits, not counting its name."""
 BUDGET_WAIT_PART: Final = 0.9
-"""The fraction of its time left that a batch may wait for the priority budget, so that a rejection arrives in time."""
+"""How long a batch may wait for the priority budget, as a fraction of the time until its deadline. The limit lets a
+rejection reach the client in time."""
 
 _WITHDRAW: Final = int(Kind.WITHDRAW)
 _CLAIM: Final = int(Kind.CLAIM)
@@ -341,8 +342,8 @@ class Requests:
     def on_admin(self, caller: ClientConnection, request: int, body: bytes) -> None:
         """Handle an administrative request.
 
-        The request is charged to the tenant's rate but never rejected by it, so that an administrator can always revoke
-        an API key that is being abused.
+        The request counts against the tenant's rate limit but is never rejected for exceeding it, so that an
+        administrator can always revoke an API key that is being abused.
         """
         assert caller.principal is not None, "requests are accepted only after the handshake"
         self._limiter.charge(caller.principal.tenant, 1)
@@ -416,7 +417,8 @@ class RequestChecker:
     def check_batch(
         self, principal: Principal, group: int, kind: int, data: bytes, *, allowed: bytes = b"", caller: str = ""
     ) -> tuple[bytes, OperationBatch]:
-        """Validate a batch, and return it both encoded for a group request, with tenant and slots, and decoded.
+        """Validate a batch and return it in two forms: encoded for a group request (with its tenant and slots), and
+        decoded.
 
         ``allowed`` is the result of :func:`kinds_allowed` for the principal, if it is known. ``caller`` identifies the
         sender to the group, unless it is empty. Raises ``BadMessage``, ``TooLarge``, ``Moved`` or ``Forbidden``.

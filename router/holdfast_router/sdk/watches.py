@@ -41,7 +41,7 @@ class Watcher(Protocol):
 
 
 Seat = tuple[Watcher, int]
-"""One subscription to a shared watch: the watcher and its request id."""
+"""One subscription to a shared watch: the watcher and the id of its watch request."""
 
 
 @dataclass(eq=False, slots=True)

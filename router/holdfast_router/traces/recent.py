@@ -23,7 +23,7 @@ _Key = tuple[int, bool]
 
 
 class Trace(msgspec.Struct, eq=False):
-    """One traced request. Several requests have the same trace id if they are part of the same trace of the caller."""
+    """One traced request. Several requests have the same trace id if the caller sent them as part of one trace."""
 
     tenant: int
     front: str

@@ -58,7 +58,7 @@ ERROR_CHARS_MAX: Final = 512
 _SAMPLED_KINDS: Final = bytes(
     [Kind.ACQUIRE, Kind.CLAIM, Kind.FORCE, Kind.RELEASE, Kind.RENEW, Kind.GET, Kind.CHECK, Kind.LIST]
 )
-"""The operation kinds that the router samples on its own, most informative first.
+"""The operation kinds that the router may trace without being asked by the caller, most informative first.
 
 The other kinds are omitted because SDKs send them in the background.
 """
@@ -318,7 +318,8 @@ class Tracer:
             self._end(waiter.operation.trace, span, outcome, "", now_ns)
 
     def _sweep(self) -> None:
-        """Stop tracking acquires that are too old or disconnected. Their events may be lost or go to another router."""
+        """Stop tracking the waiting acquires that are too old or whose caller has disconnected. The events that would
+        end their spans may have been lost or sent to another router."""
         self._give_up(monotonic())
         self._sweeper = asyncio.get_running_loop().call_later(SWEEP_S, self._sweep) if self.waiting else None
 
