@@ -1,4 +1,5 @@
-"""A stub for old scripts that run ``python -m holdfast_shard.compiling``. Installation now compiles (ADR 7)."""
+"""A stub for old scripts that run ``python -m holdfast_shard.compiling``. The modules are now compiled during
+installation (ADR 7)."""
 
 from holdfast._util.extensions import INSTALLING_COMPILES
 

@@ -64,7 +64,7 @@ class _Group:
         self.machine = _Machine(Genesis(CLUSTER, number, slots, (share,)))
         self.watches = Watches(number, self.machine)
         self.callers: dict[int, object] = {}
-        """The caller of each client, by client number."""
+        """The connection (caller) that each client uses, by client number."""
         self.due_ms = inf
         self._clock_ms = clock_ms
         self._send = send
@@ -82,7 +82,7 @@ class _Group:
         self._announce(result)
 
     def tick(self, control: Control | None = None) -> None:
-        """Apply an entry without operations, to advance the group clock."""
+        """Apply a log entry that has no operations, to advance the group clock."""
         self._announce(self._apply([], control))
 
     def _apply(self, group_requests: list[bytes], control: Control | None = None) -> EntryResult:
@@ -150,7 +150,7 @@ class EmbeddedService:
                 group.tick()
 
     def holders(self, name: str) -> list[Holder]:
-        """Return the holders of a lock, up to the number that inspecting the lock would show."""
+        """Return the holders of a lock. The list has the same length limit as when the lock is inspected."""
         slot = slot_of(TENANT, name)
         group = self._owner(slot)
         shown = group.machine.view(TENANT, slot, name, ReadBudget()).holders

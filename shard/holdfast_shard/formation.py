@@ -35,14 +35,15 @@ from .raft.disk import Disk, DiskError, DiskFull, RealDisk
 
 FORMATION_VERSION = 4
 VERSION_OF_LEVEL_1 = 3
-"""The formation version from before levels were introduced. The first release reads only this version."""
+"""The version of the formation file format that predates levels. The first release can read only this version."""
 BUILT_IN_TENANT = 1
 FORMATION_FILE = "formation.json"
 IDENTITY_FILE = "identity"
 BEGUN_FILE = "begun"
 """A marker file that is created once the journal exists. If it is present, a missing journal means data loss."""
 FRESH_FILE = "fresh"
-"""A marker file in a replacement directory. It is removed when the node's replicas have caught up."""
+"""A marker file in the data directory of a node whose disk was replaced. It is removed when the node's replicas have
+caught up."""
 META_REPLICAS_MAX = 5
 GROUPS_MAX = 4096
 BUILT_IN_PLAN = "unlimited"
@@ -61,14 +62,15 @@ class Formation(FormationFile, frozen=True):
     tenants: tuple[Tenant, ...]
     """The operator and the built-in tenant, each with its first API key."""
     replaced: dict[int, str] = msgspec.field(default_factory=dict)
-    """The latest identity that :func:`replace_node` assigned to each replaced node. Such a node cannot vote at first.
+    """The latest identity that :func:`replace_node` assigned to each replaced node. Such a node cannot vote until it
+    has caught up.
 
     ``nodes`` is left unchanged because it is the genesis of the meta group. Every replica must start from the same
     genesis, whether it was created before or after the replacement.
     """
 
     first_level: int = OLDEST
-    """The level at which the log of every group starts. It is part of the genesis."""
+    """The level at which the log of every group starts. It is part of each group's initial state (genesis)."""
     requires: int = OLDEST
     """The level that every node and router must support. It is raised before any group moves to that level."""
 
@@ -302,7 +304,8 @@ def require_journal(disk: Disk, formation: Formation, node: int, *, has_journal:
 
 
 def note_journal(disk: Disk) -> None:
-    """Record that the journal exists. Call this after its first file is created, so that a crash in between is safe."""
+    """Record that the journal exists. Call this after the journal's first file is created, so that a crash in between
+    is safe."""
     if not disk.exists(BEGUN_FILE):
         disk.write_atomic(BEGUN_FILE, b"")
 
@@ -319,8 +322,8 @@ def replace_node(node: int, survivors: Sequence[Path], target: Path) -> str:
 
     All nodes must be stopped. The new identity is returned.
 
-    The replacement does not vote until it has caught up. Otherwise it could elect a survivor that lacks an entry that
-    only the lost disk and another survivor had.
+    The replacement does not vote until it has caught up. Otherwise it could help elect a node that lacks a committed
+    log entry, if that entry was stored only on the lost disk and on one other node.
     """
     with ExitStack() as opened:
         disks = [opened.enter_context(closing(open_directory(path))) for path in survivors]
@@ -337,12 +340,13 @@ def renew_formation(disk: Disk, formation: Formation) -> None:
 
 
 def requiring(formation: Formation, level: int) -> Formation:
-    """Return a formation that requires ``level``. Every node must store it before any group moves to that level."""
+    """Return a formation that requires ``level``. Every node must store this formation before any group moves to that
+    level."""
     return msgspec.structs.replace(formation, version=FORMATION_VERSION, requires=max(formation.requires, level))
 
 
 def replaced_formation(node: int, survivors: Sequence[Disk], identity: str) -> Formation:
-    """Return the formation in which ``node`` has the new ``identity``. Every node must store it.
+    """Return the formation in which ``node`` has the new ``identity``. Every node must store this formation.
 
     Raises :class:`FormationError` unless ``survivors`` are the directories of exactly all other nodes.
     """

@@ -13,7 +13,8 @@ from holdfast.protocol.limits import CONTENTION_MAX, HISTORY_MAX
 from holdfast.protocol.usage import GROUP_REFUSALS
 
 EndedHold = tuple[str, int, int, int, str, int, int, int, int, str, bool]
-"""A hold that has ended: the lock name, followed by the fields of ``PastHold`` with the end time instead of the age."""
+"""A record of a hold that has ended: the lock name, followed by the fields of ``PastHold``. The record has the end time
+where ``PastHold`` has the age."""
 
 TRIED: Final = -1
 """The wait time that the contention sample records for a failed non-blocking acquire."""
@@ -23,8 +24,11 @@ REFUSED_BY_LIMIT: Final = {
     int(Status.QUOTA_TTL): GROUP_REFUSALS.index("ttl_ms"),
     int(Status.QUOTA_METADATA): GROUP_REFUSALS.index("metadata_bytes"),
 }
-"""The index in ``Account.refusals`` for each status. Rejections caused by a quota share are not listed: they are
-counted where they occur, because some of them end a waiter instead of producing a response."""
+"""The index in ``Account.refusals`` for each rejection status.
+
+Rejections caused by a quota share are not listed. They are counted where they occur, because some of them remove a
+waiter instead of producing a response.
+"""
 
 _REASONS: Final = 9
 """The number of ``Reason`` values that level 4 defines."""
@@ -44,15 +48,17 @@ class Account:
         self.holding = holding
         """The number of holds that have not been freed, excluding negative cache entries."""
         self.lock_ms = -holding * clock
-        """The sum of all hold end times minus the sum of all start times. This gives the total lock time without
-        visiting any hold."""
+        """The sum of the end times of all holds minus the sum of their start times. The total time for which locks were
+        held can be computed from it without visiting any hold."""
         self.waits = [0] * DURATION_BUCKETS
-        """A histogram of the wait times of grants from a queue. All other grants had no wait."""
+        """A histogram of how long requests waited in a lock's queue before they were granted. Immediate grants are not
+        included."""
         self.holds = [0] * DURATION_BUCKETS
         self.ends = [0] * _REASONS
         self.refusals = [0] * len(GROUP_REFUSALS)
         self.history: dict[int, deque[EndedHold]] = {}
-        """The most recently ended holds, in four classes (see ``HISTORY_MAX``)."""
+        """The most recently ended holds. They are kept in four classes by how and when they ended (see
+        ``HISTORY_MAX``)."""
         self.contention: deque[tuple[int, int, str, int]] | None = None
         """The (time, slot, name, wait time) of recent waits and failed non-blocking acquires. This sample is not
         replicated."""

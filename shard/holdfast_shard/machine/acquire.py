@@ -72,7 +72,8 @@ from .rows import (
 TREE: Final = int(Mode.TREE)
 TREE_SHARED: Final = int(Mode.TREE_SHARED)
 TRY_WAIT_MS = 2 * CACHE_TTL_MS_MAX
-"""How long a non-blocking acquire waits for negative cache entries. They always expire sooner than this."""
+"""How long a non-blocking acquire waits for clients' negative cache entries (cached "not held" results) to end. The
+entries always expire sooner than this."""
 READ_PER_STEP: Final = 32
 """The number of holders or waiters that an operation can read for one step of the work budget."""
 LOOKED_AT_MAX = 16
@@ -186,7 +187,8 @@ class Acquire:
         options: Options,
         sdk_held: bool,
     ) -> Answer:
-        """Acquire a tree lock, which also waits for earlier tree locks above and below its name."""
+        """Acquire a tree lock. Such a request also waits for earlier tree locks on the ancestors and descendants of its
+        name."""
         try:
             check_tree_name(lock.name)
         except InvalidName as error:
@@ -229,7 +231,7 @@ class Acquire:
         options: Options,
         sdk_held: bool,
     ) -> Answer:
-        """Acquire a name that has holders, waiters or a lock delay."""
+        """Acquire a lock that has holders or waiters, or is in a lock delay."""
         lock_table = self._lock_table
         mode = options.mode
         if mode == PERMITS and lock.capacity != options.capacity:
@@ -269,9 +271,10 @@ class Acquire:
         return self.queue(lock, client, session, seq, ttl, wait, options, sdk_held)
 
     def _handle_repeated_request(self, lock: Lock, request: bytes) -> Answer | None:
-        """Return the existing grant if an earlier copy of this request holds the lock, otherwise None.
+        """Return the existing grant if an earlier attempt of this request holds the lock, otherwise None.
 
-        If an earlier copy is still waiting, remove it from the queue, because its caller now waits for the new copy.
+        If an earlier attempt is still waiting, remove it from the queue, because the caller now waits for the new
+        attempt.
         """
         lock_table = self._lock_table
         item = lock.requests.get(request) if lock.requests else None
@@ -322,7 +325,7 @@ class Acquire:
         return None
 
     def _holds_of(self, session: Session, lock: Lock) -> list[Hold]:
-        """Return the session's holds of the name that are not being revoked."""
+        """Return the session's holds on this lock, except those that are being revoked."""
         holds: Iterable[Hold] = lock.holders
         if len(session.held) < len(lock.holders):
             holds = session.held.values()
@@ -367,7 +370,8 @@ class Acquire:
         return (OK, hold.token, lease.deadline - lock_table.clock, None)
 
     def _delegate(self, lock: Lock, client: Client, seq: int, ttl: int, tokens: int) -> Answer:
-        """Grant a delegated hold. The metadata is not stored, because it arrives when the hold is settled."""
+        """Grant a delegated hold, which lets the client grant the lock to its own users. No metadata is stored yet: the
+        client sends it when it converts the hold to an ordinary one (SETTLE)."""
         lock_table = self._lock_table
         tenant = client.tenant
         if tenant.held >= tenant.held_max:
@@ -463,7 +467,8 @@ class Acquire:
         return answer
 
     def _note_steal(self, lock: Lock, options: Options, *, has_robbed: bool) -> None:
-        """Record a steal that has a request id, so that a repeated copy does not revoke another holder."""
+        """Record that a request with a request id has stolen the lock, so that a retry does not take the lock from
+        another holder."""
         if options.steal and options.request and self._lock_table.level >= HARDENED:
             lock.tenant.request_ids.note_steal(options.request, lock.name, self._lock_table.clock, has_robbed)
 
@@ -473,7 +478,8 @@ def _has_unrevoked_holder(lock: Lock) -> bool:
 
 
 def _may_be_delegated(tenant: Tenant, ttl: int, options: Options) -> bool:
-    """Return whether the hold can be delegated. Only plain exclusive locks can, because they are interchangeable."""
+    """Return whether the hold can be delegated. Only exclusive holds with their own lease can be, because one such hold
+    is interchangeable with another."""
     if ttl > DELEGATED_TTL_MS_MAX or len(tenant.delegated) >= DELEGATED_HOLDS_MAX:
         return False
     return options is PLAIN_OPTIONS or (

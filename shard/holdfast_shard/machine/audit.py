@@ -80,7 +80,7 @@ class Kept(msgspec.Struct, frozen=True):
     record: AuditRecord
     number: int
     """The record's number in its tenant's own sequence, which other tenants' activity does not advance. At level 1 it
-    equals the record's seq."""
+    equals the record's global sequence number."""
 
 
 class Audit:
@@ -96,9 +96,10 @@ class Audit:
         self.seq = seq
         """The sequence number of the latest record."""
         self.counted = counted or {}
-        """The number of the latest record about each existing tenant (level 2 and later)."""
+        """The number of the latest audit record about each existing tenant, in that tenant's own sequence (level 2 and
+        later)."""
         self.tail: list[Kept] = []
-        """The retained records, ordered by seq. From level 2 on the sequence can have gaps."""
+        """The retained audit records, ordered by sequence number. From level 2 on, the numbers can have gaps."""
         self._about: dict[int, list[Kept]] = {}
         """The records of ``tail``, grouped by the tenant that they are about."""
         self._retention: Retention[Kept] = Retention(AUDIT_TAIL_MAX, AUDIT_ALL_MAX)
@@ -164,7 +165,8 @@ class Audit:
         return AuditPage(found, number_of(tail[start]) if start else 0)
 
     def _numbers_of(self, wanted: AuditFilter) -> frozenset[int]:
-        """Return the numbers of all tenants that have had the requested id, including its current owner."""
+        """Return the numbers of all tenants that have ever had the requested tenant id, including the tenant that has
+        it now."""
         target = f"tenant {wanted.tenant}"
         records = (kept.record for kept in self.tail)
         named = (each for each in records if each.target == target and each.action.startswith("tenant."))

@@ -1,4 +1,5 @@
-"""Follow-up work that may not fit in an entry's budget: granting tree locks, serving claims and running deferred tasks.
+"""Follow-up work that may not fit in the work budget of one log entry: granting tree locks, serving claims and running
+deferred tasks.
 
 See "Work per entry" in ``docs/internals/locks.md``.
 """
@@ -20,12 +21,13 @@ class Backlog:
     __slots__ = ("_lock_table", "_serve_name")
 
     def __init__(self, lock_table: LockTable, serve_name: Callable[[Tenant, int, str], None]) -> None:
-        """Create a backlog. ``serve_name`` grants a free name to the oldest claim that waits for it."""
+        """Create a backlog. ``serve_name`` grants a free lock to the oldest claim that waits for it."""
         self._lock_table = lock_table
         self._serve_name = serve_name
 
     def serve(self) -> None:
-        """Grant the names that became free in this entry, first to waiting tree locks and then to claims."""
+        """Grant the locks that became free in this log entry, first to waiting tree lock requests and then to
+        claims."""
         lock_table = self._lock_table
         while lock_table.unblocked or lock_table.sweeps or lock_table.woken:
             if lock_table.unblocked or lock_table.sweeps:
@@ -41,7 +43,8 @@ class Backlog:
     def resume(self) -> None:
         """Run deferred tasks, with tenants taking turns.
 
-        The tasks get at least half an entry's budget, so that the operations of a busy group cannot starve them.
+        The tasks get at least half of a log entry's work budget, so that the operations of a busy group cannot starve
+        them.
         """
         work = self._lock_table.work
         left = max(work.steps_left, work.steps_max // 2, 1)
@@ -75,7 +78,7 @@ class Backlog:
             lock_table.recall_all(tenant)
 
     def _pass_on_in_trees(self) -> None:
-        """Grant the tree locks that nothing blocks any more, earliest first."""
+        """Grant the waiting tree lock requests that are no longer blocked, earliest first."""
         lock_table, work = self._lock_table, self._lock_table.work
         folders, lock_table.unblocked = lock_table.unblocked, {}
         sweeps, lock_table.sweeps = lock_table.sweeps, {}
@@ -100,7 +103,8 @@ class Backlog:
             lock_table.pass_on(ready[key])
 
     def _sweep(self, tenant: Tenant, slot: int, name: str, span: Span) -> dict[Lock, None]:
-        """Return the rows of the earliest tree locks that wait below ``name``. Defer those that exceed the budget."""
+        """Return the rows of the earliest tree lock requests that wait for a descendant of ``name``. Requests that
+        exceed the work budget are deferred."""
         lock_table, work = self._lock_table, self._lock_table.work
         if work.steps_left <= 0:
             work.defer(tenant.number, (SWEEP, slot, name), span)

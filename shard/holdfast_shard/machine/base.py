@@ -1,4 +1,4 @@
-"""The code that both state machines share: the entry format, terms, the group clock and the digest.
+"""The code that both state machines share: the log entry format, terms, the group clock and the digest.
 
 An entry contains group requests exactly as the leader received them, together with the leader's term and the time since
 its election.
@@ -41,8 +41,11 @@ _LENGTH = struct.Struct("<I")
 _POSITION = struct.Struct("<QQ")
 _CONTROL = struct.Struct("<HQ")
 CHECKPOINT_STRIDES = (16, 256, 4096, 65536)
-"""The intervals, in entries, at which a replica saves its digest. Busy replicas are never observed at the same index,
-but at any load they share the latest multiple of one of these intervals."""
+"""The intervals, in log entries, at which a replica saves its digest for comparison with other replicas.
+
+Busy replicas are never observed at the same index. However, at any load there is one interval for which they have saved
+a digest at the same index.
+"""
 
 
 class NewerRelease(Exception):
@@ -52,7 +55,8 @@ class NewerRelease(Exception):
 
 @dataclass(frozen=True, slots=True)
 class Control:
-    """A leader's instructions to its group: a level to upgrade to, and a timestamp that raises the group's counters.
+    """A leader's instructions to its group: a level to upgrade to, and a timestamp that sets a lower bound for the
+    group's token and client counters.
 
     A field that is 0 has no effect.
     """
@@ -62,7 +66,7 @@ class Control:
 
 
 Entry = tuple[int, int, list[bytes], Control | None]
-"""A decoded entry: the arguments that were passed to :func:`build_entry`."""
+"""A decoded log entry: the arguments that were passed to :func:`build_entry`."""
 
 
 def build_entry(term: int, elapsed_ms: int, group_requests: Sequence[bytes], control: Control | None = None) -> bytes:
@@ -114,12 +118,12 @@ def parse_entry(payload: bytes) -> Entry | None:
 
 
 class EntryResult(msgspec.Struct):
-    """The result of applying an entry. ``answers`` has one encoded ``list[Answers]`` per group request, in order."""
+    """The result of applying a log entry. ``answers`` has one encoded ``list[Answers]`` per group request, in order."""
 
     answers: list[bytes] = []
     events: list[Event] = []
     refused: bool = False
-    """Whether the entry was ignored because it was malformed, already applied or built in another term."""
+    """Whether the log entry was ignored because it was malformed, was already applied, or was built in another term."""
 
 
 class ReadBudget:
@@ -147,19 +151,20 @@ class BaseMachine(ABC):
         """The level that determines how entries are applied and how snapshots are written
         (``holdfast.protocol.levels``)."""
         self.stamp = 0
-        """The latest timestamp from a leader. Tokens and client numbers issued after it exceed all that were issued
-        before it."""
+        """The latest timestamp that a leader has written to the log. Fencing tokens and client numbers issued after
+        this timestamp are higher than all those issued before it."""
         self.applied_index = 0
         self.term = 0
         self.base_ms = 0
-        """The group clock at the first entry of ``term``."""
+        """The value of the group clock at the first log entry of ``term``."""
         self.clock_ms = 0
         self.digest = blake2b(genesis, digest_size=16).digest()
-        """A hash chain over the bytes and results of all entries. Replicas at the same index have the same digest."""
+        """A hash chain over the bytes and results of all log entries. Replicas at the same index have the same
+        digest."""
         self.digest_index = 0
         self.checkpoints: dict[int, tuple[int, bytes]] = {}
-        """For each stride, the latest applied index that is a multiple of it and the digest at that index. Not
-        replicated."""
+        """For each interval in ``CHECKPOINT_STRIDES``, the latest applied index that is a multiple of the interval, and
+        the digest at that index. Not replicated."""
         self.timers = Timers()
         """The pending deadlines on the group clock."""
         self.on_term: Callable[[int], None] | None = None
@@ -176,7 +181,8 @@ class BaseMachine(ABC):
 
     @abstractmethod
     def _finish(self) -> list[Event]:
-        """Do a bounded amount of remaining work at the end of an entry, and return the entry's events."""
+        """Do a bounded amount of remaining work at the end of a log entry, and return the events that the entry
+        produced."""
 
     @abstractmethod
     def _raised(self) -> None:
@@ -184,7 +190,7 @@ class BaseMachine(ABC):
 
     @abstractmethod
     def _lifted(self) -> None:
-        """Update the counters after ``stamp`` has increased."""
+        """Raise the token and client counters after ``stamp`` has increased."""
 
     @abstractmethod
     def _read(self, stamped: Stamped, budget: ReadBudget) -> Answers: ...
@@ -289,11 +295,13 @@ class BaseMachine(ABC):
         return encode([self._read(stamped, budget) for stamped in batches])
 
     def due_ms(self) -> int | None:
-        """Return the time at which an entry is needed to process the next deadline, or None if there is no deadline."""
+        """Return the time at which a log entry is needed to process the next deadline, or None if there is no
+        deadline."""
         return self.timers.next_due()
 
     def reading_ms(self, elapsed_ms: int) -> int:
-        """Return the group clock for an entry built ``elapsed_ms`` after the election. The clock never moves back."""
+        """Return the group clock's value for a log entry built ``elapsed_ms`` after the leader's election. The clock
+        never moves back."""
         return max(self.clock_ms, self.base_ms + elapsed_ms)
 
 

@@ -83,8 +83,8 @@ class Claims:
         return answer
 
     def _may_be_unused(self, lock: Lock) -> bool:
-        """Return whether a non-blocking acquire might succeed, because only an agent or negative caches hold the
-        lock."""
+        """Return whether a non-blocking acquire might still succeed, because the lock's only holders are an agent or
+        clients' negative cache entries."""
         if lock.queue is not None or lock.held is None:
             return False
         return lock.holders[0].mode == CACHE or self._lock_table.unsettled(lock) is not None
@@ -104,7 +104,8 @@ class Claims:
         return (OK, hold.token, ttl, name)
 
     def _take_offer(self, hold: Hold) -> None:
-        """Let the hold share its offer's unit of quota, so that offers can be claimed even when they fill the quota."""
+        """Make the new hold use the same unit of quota as the offer that it claimed. Offers can then be claimed even
+        when they use up the whole quota."""
         if hold.lock.mark(OFFER) is not None:
             hold.counted = False
             hold.lock.tenant.held -= 1
@@ -124,7 +125,8 @@ class Claims:
         return answer
 
     def _serve_name(self, tenant: Tenant, slot: int, name: str) -> None:
-        """Grant a free name to the oldest claim that can take it, and end older claims that cannot."""
+        """Grant a free lock to the oldest waiting claim that can take it. Older claims that cannot take it are
+        ended."""
         lock_table, budget = self._lock_table, self._lock_table.work
         self._expiry.expire_name(tenant, slot, name)
         lock = lock_table.find(tenant, slot, name)
@@ -152,8 +154,8 @@ class Claims:
             budget.defer(tenant.number, (SERVE, slot, name))
 
     def _oldest(self, pools: list[Lock], has_room: bool) -> Waiter | None:
-        """Return the oldest claim in these pools, after ending as many expired or over-quota claims as the budget
-        allows."""
+        """Return the oldest waiting claim in these pools. Expired and over-quota claims are ended first, as far as the
+        work budget allows."""
         lock_table = self._lock_table
         heads = [(_first(pool).order, pool) for pool in pools]
         heapify(heads)

@@ -22,8 +22,8 @@ CLIENT_BUCKETS: Final = 256
 
 
 def bucket_of(tenant: int, client: int) -> int:
-    """Return the bucket of a client. The tenant number is included because most tenants have the same low client
-    numbers."""
+    """Return the bucket of a client. The bucket also depends on the tenant number, because most tenants have the same
+    low client numbers."""
     return (tenant + client) % CLIENT_BUCKETS
 
 
@@ -44,16 +44,18 @@ class ClientTable:
         """The machine's current level."""
         self.stamp = stamp
         self.lifted_ms = 0
-        """The group clock when the latest stamp was applied, or a later time. Level 2 does not record it."""
+        """The value of the group clock when the leader's latest timestamp (``stamp``) was applied. The value may be
+        later than that, because level 2 does not record it."""
         self.timers = GroupTimers()
         self.tenants: dict[int, Tenant] = {}
         self.clients: list[dict[tuple[int, int], Client]] = [{} for _ in range(CLIENT_BUCKETS)]
         """The clients in each bucket, keyed by (tenant number, client number)."""
         self.sessions: dict[int, dict[bytes, Session]] = {}
-        """This group's part of each live session, by tenant number and session id."""
+        """The state that this group keeps for each live session, by tenant number and session id."""
         self.snapshot_observer: SnapshotObserver | None = None
         self.noteworthy: set[int] = set()
-        """The same set object as ``LockMachine.noteworthy``."""
+        """The tenants whose quota usage must be reported promptly. This is the same set object as
+        ``LockMachine.noteworthy``."""
 
     # Tenants.
 
@@ -64,7 +66,8 @@ class ClientTable:
         return found
 
     def lift(self, stamp: int) -> None:
-        """Raise the token and client counters of all current and future tenants to the floor that ``stamp`` implies."""
+        """Raise the token and client counters of all current and future tenants to the minimum values derived from the
+        timestamp ``stamp``."""
         self.stamp = stamp
         if self.level >= DELEGATING:
             self.lifted_ms = self.clock
@@ -103,7 +106,7 @@ class ClientTable:
         return self.clients[bucket_of(tenant, number)].get((tenant, number))
 
     def session(self, tenant: Tenant, session: bytes) -> Session | None:
-        """Return this group's part of a live session, regardless of which client opened it.
+        """Return this group's state of a live session, regardless of which client opened the session.
 
         ``session`` is the session id. If an incarnation follows the id, only a session with that incarnation matches.
         """
@@ -144,8 +147,8 @@ class ClientTable:
     def touch_lease(self, lease: Lease) -> None:
         """Notify the snapshot in progress that a lease is about to change.
 
-        A plain lease is written with its lock, and a session in its own row. The client is written too, because the
-        lease may be about to be removed from it.
+        A plain lease is written with its lock, and a session is written in its own row. The client's row is written
+        too, because the change may remove the lease from that row.
         """
         if self.snapshot_observer is not None:
             self.snapshot_observer.client(lease.client)

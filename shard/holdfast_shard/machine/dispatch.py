@@ -1,7 +1,7 @@
 """Apply a client's batch: decode the columns of each operation and call its handler exactly once.
 
 ``docs/internals/protocol.md`` describes the columns. Each handler returns an ``Answer``, whose deadline is relative to
-the clock of the current entry. A rejected operation changes nothing.
+the group clock at the current log entry. A rejected operation changes nothing.
 """
 
 from __future__ import annotations
@@ -72,11 +72,12 @@ _FIRST_LEVEL: Final = {
 }
 """The kinds of write that a client may send, each with the level that introduced it."""
 NAMED: Final = frozenset((_ACQUIRE, _RELEASE, _FORCE, _RENEW, _SETTLE, _MARK, _WITHDRAW, _UNMARK, _PROCLAIM, _FINISH))
-"""The kinds that operate on a lock name, whose slot this group must own."""
+"""The operation kinds that act on a lock name. This group must own the slot of that name."""
 _READS_CROWDS: Final = frozenset((_ACQUIRE, _FORCE, _SETTLE, _MARK))
-"""The kinds that may iterate over all holders or waiters of their name."""
+"""The operation kinds that may iterate over all holders or waiters of their lock."""
 _OVERWRITING: Final = frozenset((_MARK, _WITHDRAW, _UNMARK, _FORCE))
-"""The kinds that must take effect in the order of the batch if a client sends several of them for one name."""
+"""The operation kinds whose order matters. If a batch has several of them for one lock name, they must take effect in
+batch order."""
 _QUOTA_FULL: Final = (int(Status.QUOTA_HELD), int(Status.QUOTA_WAITERS))
 
 
@@ -96,7 +97,7 @@ class Dispatcher:
     )
 
     def __init__(self, lock_table: LockTable, owned: bytes) -> None:
-        """``owned`` has one byte for each slot, which is 1 if this group owns the slot."""
+        """Create a dispatcher. ``owned`` has one byte per slot, and the byte is 1 if this group owns that slot."""
         self._lock_table = lock_table
         self._owned = owned
         self._acquire = Acquire(lock_table)
@@ -106,7 +107,8 @@ class Dispatcher:
         self.claims = Claims(lock_table, owned)
         self._expiry = Expiry(lock_table)
         self._postponed: set[str] = set()
-        """The names for which the client must resend an ``_OVERWRITING`` operation of the current batch."""
+        """The lock names for which an ``_OVERWRITING`` operation of the current batch was postponed. The client must
+        resend that operation."""
 
     def apply(self, client: Client, stamped: Stamped) -> Answers:
         """Apply each operation of a well-formed batch exactly once. This is a node's inner loop."""
@@ -215,7 +217,7 @@ class Dispatcher:
         self, kind: int, client: Client, seq: int, slot: int, name: str, lease: int, token: int, ttl: int, wait: int,
         options: Options,
     ) -> Answer:  # fmt: skip
-        """Apply an operation for a tenant that has unprocessed deadlines or has already done expensive work in this
+        """Apply an operation for a tenant that has unprocessed deadlines or has already done expensive work in this log
         entry."""
         if kind in _OVERWRITING and name in self._postponed:
             return ASK_AGAIN
@@ -233,7 +235,7 @@ class Dispatcher:
         return answer
 
     def _exceeds_budget(self, kind: int, tenant: Tenant, slot: int, name: str, options: Options) -> bool:
-        """Return whether the operation is expensive and the tenant has used up its budget for this entry."""
+        """Return whether the operation is expensive and the tenant has used up its work budget for this log entry."""
         if tenant.crowd_steps < self._lock_table.work.steps_max:
             return False
         lock = self._lock_table.find(tenant, slot, name) if kind in _READS_CROWDS else None

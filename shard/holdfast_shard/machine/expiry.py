@@ -1,4 +1,5 @@
-"""Expiry: flag the rows whose deadline has passed, then free them. Each entry does a bounded part of both steps."""
+"""Expiry: flag the rows whose deadline has passed, then free them. Each log entry does a bounded amount of work on both
+steps."""
 
 from __future__ import annotations
 
@@ -25,7 +26,8 @@ class Expiry:
         self._lock_table = lock_table
 
     def expire(self, due: list[Timed]) -> None:
-        """Process deadlines that have passed. No lock is granted until all of these items are flagged as expired."""
+        """Process the deadlines that have passed. No lock is granted until every item that is past its deadline has
+        been flagged as expired."""
         lock_table = self._lock_table
         opened: list[Lock] = []
         leases: list[Lease] = []
@@ -62,7 +64,8 @@ class Expiry:
                 self._remove_tenant(tenant)
 
     def expire_operands(self, client: Client, slot: int, name: str, number: int, session: bytes) -> None:
-        """Process the passed deadlines of the lease, session and name that an operation uses, ahead of all others."""
+        """Process any passed deadlines of the lease, session and lock that an operation uses, ahead of all other
+        deadlines."""
         lock_table = self._lock_table
         # Ignore the incarnation, because a SEAL carries one that the session does not have yet.
         for lease in (client.leases.get(number), lock_table.session(client.tenant, session[:SESSION_ID_BYTES])):
@@ -71,7 +74,8 @@ class Expiry:
         self.expire_name(client.tenant, slot, name)
 
     def expire_name(self, tenant: Tenant, slot: int, name: str) -> None:
-        """End the name's lock delay and remove its marks if they have expired. This may remove the row."""
+        """End the lock delay and remove the marks of a lock name, if they have expired. This may remove the lock's
+        row."""
         lock_table = self._lock_table
         lock = lock_table.find(tenant, slot, name) if tenant.is_strained else None
         if lock is None:
@@ -136,7 +140,7 @@ class Expiry:
             lock_table.forget_client(client)
 
     def settle(self) -> None:
-        """Free expired holds and waiters, at most ``FREED_PER_ENTRY_MAX`` per entry.
+        """Free expired holds and waiters, at most ``FREED_PER_ENTRY_MAX`` per log entry.
 
         Tenants take turns, so that a tenant with a large backlog does not delay the others.
         """
@@ -158,7 +162,7 @@ class Expiry:
                     return
 
     def _free(self, queue: deque[Lease | Hold | Waiter], left: int) -> None:
-        """Free the items in ``queue`` until the budget has dropped to ``left``."""
+        """Free the items in ``queue`` until the remaining work budget has dropped to ``left``."""
         while queue and self._lock_table.budget > left:
             item = queue[0]
             if isinstance(item, Lease):

@@ -61,7 +61,7 @@ class Inspection:
     def __init__(self, lock_table: LockTable) -> None:
         self._lock_table = lock_table
         self.wanted: dict[Place, None] = {}
-        """The locks with delegated holds that a read has encountered and that still have to be recalled."""
+        """The locks whose delegated holds still have to be recalled because a read has encountered them."""
 
     def answer(
         self,
@@ -118,8 +118,8 @@ class Inspection:
     # Locks.
 
     def look(self, tenant: Tenant, slot: int, name: str, budget: ReadBudget) -> LockView:
-        """Return the view of a lock. A delegated hold is shown as such and scheduled for recall, so that a later read
-        can show its user."""
+        """Return the view of a lock. A delegated hold is reported as delegated, and a recall is scheduled so that a
+        later read can show who is using the lock."""
         lock = self._lock_table.find(tenant, slot, name)
         if lock is None:
             return LockView(name, 0, 0, [])
@@ -277,8 +277,8 @@ class Inspection:
     # Leases and tickets.
 
     def _holds(self, lease: Lease | None, ended: tuple[int, int, str], budget: ReadBudget) -> HoldsView:
-        """Return the holds and waiters of a lease. If ``lease`` is None, report the (time, reason, text) in
-        ``ended``."""
+        """Return the holds and waiters of a lease. If ``lease`` is None, the lease has ended, and the (time, reason,
+        text) in ``ended`` is reported instead."""
         clock = self._lock_table.clock
         if lease is None:
             return HoldsView(0, ended[1], [], [], [], ended[2])
@@ -302,7 +302,8 @@ class Inspection:
         return view
 
     def _ticket(self, client: Client, number: int, seq: int, name: str) -> TicketRow:
-        """Return the state of one acquire. If no record exists, it was released or ended more than 60 s ago."""
+        """Return the state of one acquire. If the group has no record of the acquire, either its lock was released or
+        it ended more than 60 s ago."""
         lease = client.leases.get(number or seq)
         has_ended = lease is None or lease.dead or lease.deadline <= self._lock_table.clock
         item = None if lease is None or has_ended else lease.find_seq(seq)
@@ -349,7 +350,7 @@ class Inspection:
 
 
 _ENDED = (0, int(Reason.RELEASED), "")
-"""The (time, reason, text) reported for a lease of which no record remains."""
+"""The (time, reason, text) that is reported for an ended lease when the group no longer has a record of it."""
 _NO_CURSOR: Answer = (int(Status.INVALID), 0, 0, "cursor must be a value returned by a previous page")
 
 

@@ -46,7 +46,8 @@ _decode_row = decoder(_Row)
 class KeyUse:
     def __init__(self) -> None:
         self._reporters: dict[str, int] = {}
-        """The latest report seq of each router, least recently reporting router first."""
+        """The sequence number of each router's latest report. The router that has gone longest without reporting comes
+        first."""
         self._rows: dict[int, _Row] = {}
 
     def add(self, report: RouterReport, tenants: Mapping[int, Tenant], clock_ms: int) -> None:

@@ -26,7 +26,8 @@ TIMED_OUT: Final = int(Reason.TIMED_OUT)
 REFUSED: Final = int(Reason.REFUSED)
 
 REMEMBERED_MAX = 1000  # not Final, so that tests can lower it in compiled code
-"""The maximum number of loss records kept per session, and of end reasons kept per client, regardless of their age."""
+"""The maximum number of lost locks remembered per session, and of ended leases or tickets remembered per client. The
+limit applies however recent the records are."""
 
 
 class LeaseTable(RowTable):
@@ -35,7 +36,7 @@ class LeaseTable(RowTable):
         self.unfreed: dict[int, deque[Lease | Hold | Waiter]] = {}
         """The items that have ended but are not freed yet, by tenant (all under key 0 at level 1).
 
-        They are ended leases, expired holds and waiters, and revoked sessions that still have waiters. A queue may
+        The items are ended leases, expired holds and waiters, and revoked sessions that still have waiters. A queue may
         still list items that were freed in the meantime, which is harmless.
         """
         self.served = 0
@@ -133,7 +134,7 @@ class LeaseTable(RowTable):
         client.seen = self.clock
 
     def over(self, item: Lease | Hold | Waiter) -> None:
-        """Queue an ended item to be freed in its tenant's turn."""
+        """Queue an ended lease, hold or waiter, to be freed when it is its tenant's turn."""
         number = 0
         if self.level >= REVOKING:
             number = item.client.tenant.number if isinstance(item, Lease) else item.lock.tenant.number
@@ -145,7 +146,7 @@ class LeaseTable(RowTable):
     # Notifying clients of lost holds.
 
     def remember(self, client: Client, number: int, reason: int, text: str = "") -> None:
-        """Record why the lease or ticket ``number`` ended without its owner's request."""
+        """Record why the lease or ticket ``number`` ended, when its owner did not ask to end it."""
         self.touch_client(client)
         ended = client.ended
         ended.pop(number, None)
@@ -173,8 +174,8 @@ class LeaseTable(RowTable):
         self._emit(lease, EventKind.LOST, hold.seq, hold.lock.name, hold.token, 0, reason, text)
 
     def acknowledge(self, lease: Session, change: int) -> None:
-        """Drop the loss records up to ``change``, which the session's owner has seen. The caller must touch the session
-        first."""
+        """Drop the session's records of lost locks up to the change number ``change``, which the session's owner has
+        seen. The caller must first notify any snapshot in progress (touch the session)."""
         lost = lease.lost
         if lost and lost[0][0] <= change:
             self._forget_losses(lease, sum(row[0] <= change for row in lost))

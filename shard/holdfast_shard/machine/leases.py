@@ -52,7 +52,7 @@ class Leases:
         self._lock_table = lock_table
 
     def open(self, client: Client, lease_number: int, ttl: int, options: Options) -> Answer:
-        """Open this group's part of the session ``options.session`` as the client's lease ``lease_number``."""
+        """Open the session ``options.session`` in this group, as the client's lease number ``lease_number``."""
         lock_table = self._lock_table
         tenant = client.tenant
         if len(options.session) != SESSION_ID_BYTES:
@@ -71,8 +71,11 @@ class Leases:
         return (OK, 0, ttl, None)
 
     def seal(self, client: Client, opener: int, lease_number: int, ttl: int, session_id: bytes) -> Answer:
-        """Set the incarnation of the session that client ``opener`` opened as ``lease_number``, and extend the
-        session."""
+        """Set a session's incarnation, which distinguishes it from other sessions with the same id, and extend the
+        session.
+
+        The session is the one that client ``opener`` opened as ``lease_number``.
+        """
         if len(session_id) != SESSION_ID_BYTES + INCARNATION_BYTES:
             return invalid(f"session must have {SESSION_ID_BYTES + INCARNATION_BYTES} bytes, got {len(session_id)}")
         part = self._lock_table.session(client.tenant, session_id[:SESSION_ID_BYTES])

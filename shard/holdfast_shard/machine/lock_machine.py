@@ -44,7 +44,8 @@ from .snapshot import VERSION, VERSION_OF_LEVEL_1, Export, canonical
 from .work import UNLIMITED
 
 SHOWN_PER_ENTRY_MAX = 1000
-"""The maximum number of locks of revoked sessions that one entry reports to the observer."""
+"""The maximum number of locks that one log entry reports to the observer as changed because their session was
+revoked."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -189,7 +190,8 @@ class LockMachine(BaseMachine):
             self._lock_table.recall(hold)
 
     def take_recalls(self) -> list[bytes]:
-        """Return group requests that recall the delegated holds that reads have encountered since the last call.
+        """Return group requests that recall delegated holds. They cover the holds that reads have encountered since the
+        last call.
 
         The leader must propose these requests, because a read cannot change the replicated state.
         """

@@ -55,8 +55,8 @@ Keeper = SnapshotObserver
 """The name of ``SnapshotObserver`` in earlier releases."""
 
 TOKENS_AHEAD_PER_MS: Final = 1 << TOKENS_PER_SECOND_BITS >> 11
-"""The maximum rate at which delegated holds may reserve a tenant's tokens. It is half of the token space per unit of
-time."""
+"""The maximum number of a tenant's fencing tokens that delegated holds may reserve per millisecond. This is half of the
+tokens that are available per millisecond."""
 
 
 class LockTable(LeaseTable):
@@ -71,11 +71,13 @@ class LockTable(LeaseTable):
         # The next three collections are empty between entries. Their work is postponed to the end of the entry, because
         # it could remove rows that the current operation still uses.
         self.woken: dict[tuple[int, int, str], None] = {}
-        """The (tenant, slot, name) of the locks that claims may now get, in the order in which they became free."""
+        """The (tenant, slot, name) of the locks that can now be granted to waiting claims, in the order in which they
+        became free."""
         self.unblocked: dict[Lock, None] = {}
-        """The folders whose first waiter may have been blocked by a tree lock below them that has now ended."""
+        """The folders (ancestor names) whose first waiter may now be unblocked, because a tree lock on one of their
+        descendants has ended."""
         self.sweeps: dict[tuple[int, int, str], Span] = {}
-        """The (tenant, slot, name) of tree locks that ended while other requests waited below them."""
+        """The (tenant, slot, name) of tree locks that ended while other requests were waiting for their descendants."""
 
     def wall_ms(self) -> int:
         """Return the approximate time since ``levels.EPOCH_S``. Unlike the group clock, it includes the group's
@@ -184,7 +186,8 @@ class LockTable(LeaseTable):
         return hold
 
     def recall(self, hold: DelegatedHold) -> None:
-        """Send one recall event to the client of a delegated hold, which responds by releasing or settling the hold."""
+        """Send one recall event to the client that has a delegated hold. The client responds by releasing the hold or
+        converting it to an ordinary one (settling it)."""
         if hold.answer_until or self.is_over(hold):
             return
         lock, lease = hold.lock, hold.lease
@@ -230,7 +233,7 @@ class LockTable(LeaseTable):
             hold.kept = (client.number, until)
 
     def hand_over(self, hold: Hold, session: Session) -> None:
-        """Move a hold from its plain lease to a session. The hold no longer belongs to its ticket.
+        """Move a hold from its plain lease to a session. The hold is then no longer tied to the ticket of its acquire.
 
         The session is extended to the hold's old deadline if necessary, because a caller may rely on that deadline.
         """
@@ -250,7 +253,7 @@ class LockTable(LeaseTable):
         self.show(hold.lock)
 
     def note_origin(self, session: Session, hold: Hold, origin: tuple[int, int]) -> None:
-        """Record the (client, seq) of the acquire that obtained a hold that the session now owns."""
+        """For a hold that was handed over to the session, record the (client, seq) of the original acquire."""
         session.origins[hold.token] = origin
         self.handed_over[(hold.lock.tenant.number, *origin)] = hold
 
@@ -287,7 +290,7 @@ class LockTable(LeaseTable):
             self.remove_lease(lease)
 
     def _remember_request(self, hold: Hold) -> None:
-        """Record the hold's request id, so that later copies of the request get NOT_HELD."""
+        """Record the hold's request id, so that later retries of the request get NOT_HELD."""
         if self.level >= HARDENED:
             hold.lock.tenant.request_ids.note_end(hold.request, hold.lock.name, self.clock, hold.token)
 
@@ -373,7 +376,7 @@ class LockTable(LeaseTable):
     def free_dead(self, lock: Lock) -> None:
         """Free the lock's ended holds before an operation uses the lock. This may remove the row.
 
-        Holds that exceed the budget keep blocking the lock until a later entry frees them.
+        If the work budget runs out, the remaining holds keep blocking the lock until a later log entry frees them.
         """
         if not self.unfreed and not lock.tenant.is_strained:
             return
@@ -406,7 +409,8 @@ class LockTable(LeaseTable):
             self.recall_unused(lock)
 
     def recall_unused(self, lock: Lock) -> None:
-        """Recall the lock from negative caches, or from the agent that holds it by delegation."""
+        """Ask for the lock back from the clients that have cached it as not held, or from the agent that has a
+        delegated hold on it."""
         for hold in lock.holders:
             if hold.mode != CACHE:
                 if isinstance(hold, DelegatedHold):
@@ -416,8 +420,8 @@ class LockTable(LeaseTable):
         self.work.charge_crowd(lock.tenant, len(lock.holders), 1)
 
     def is_void(self, waiter: Waiter) -> bool:
-        """Return whether the waiter can no longer be granted, because it timed out or its lease ended or was
-        revoked."""
+        """Return whether the waiter can no longer get the lock, because it timed out or because its lease has ended or
+        was revoked."""
         lease = waiter.lease
         return lease.dead != 0 or lease.revoked != 0 or waiter.until <= self.clock or lease.deadline <= self.clock
 
@@ -448,7 +452,7 @@ class LockTable(LeaseTable):
         lease.detach(waiter)
 
     def end_ticket(self, waiter: Waiter, reason: int) -> None:
-        """Remove a waiter without a grant and notify its client.
+        """Remove a waiter without granting it the lock, and notify its client.
 
         No event is sent if the client ended the lease itself or is notified that the whole session has ended.
         """
@@ -478,8 +482,8 @@ class LockTable(LeaseTable):
     def _serve_queue(self, lock: Lock) -> None:
         """Grant or reject waiters until one has to keep waiting.
 
-        The first waiter costs no budget, so that one tenant's backlog never delays a simple handover for another
-        tenant.
+        Serving the first waiter is not charged to the work budget, so that one tenant's backlog never delays a simple
+        handover for another tenant.
         """
         tenant, is_first = lock.tenant, True
         while lock.queue is not None:
@@ -519,8 +523,8 @@ class LockTable(LeaseTable):
         return self.fits(waiter.lock, waiter.mode, waiter.permits)
 
     def _is_blocked(self, waiter: Waiter) -> bool:
-        """Return whether the waiter is waiting for a different name than that of its row, as a claim or a tree lock
-        can."""
+        """Return whether the waiter depends on a lock other than the one that it is queued at. This can be true of a
+        claim or a tree lock request."""
         lock = waiter.lock
         return lock.slot == POOLS or lock.tenant.tree.blocks(lock.name, waiter.order, waiter.mode == EXCLUSIVE)
 

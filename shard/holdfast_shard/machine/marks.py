@@ -22,7 +22,7 @@ class Marks:
         self._release = release
 
     def mark(self, client: Client, slot: int, name: str, mark_kind: int, value: int, ttl: int) -> Answer:
-        """Create or raise a mark. Respond with ``BUSY`` and the current value if ``value`` is too low."""
+        """Create a mark or raise its value. Respond with ``BUSY`` and the current value if ``value`` is too low."""
         lock_table, tenant = self._lock_table, client.tenant
         wrong = wrong_name(name) or _wrong_mark(name, mark_kind, value, ttl)
         if wrong is not None:
@@ -49,9 +49,10 @@ class Marks:
         return (OK, 1, 0, None)
 
     def withdraw(self, client: Client, slot: int, name: str, token: int) -> Answer:
-        """Remove the offer of a name.
+        """Remove the offer that makes a lock name available to claims.
 
-        A holder passes its token to report that the work is done. In that case an offer made after its grant is kept.
+        A holder passes its token to report that the work is done. In that case the offer is kept if it was made after
+        the holder got the lock.
         """
         lock_table = self._lock_table
         lock = lock_table.find(client.tenant, slot, name)
@@ -68,8 +69,8 @@ class Marks:
         return DONE
 
     def finish(self, client: Client, slot: int, name: str, token: int, mark_kind: int, window: int, ttl: int) -> Answer:
-        """Record the window or withdraw the offer, and release the hold. Do neither if the token does not hold the
-        lock."""
+        """Record that a job is finished, by storing its window mark or withdrawing its offer, and release the hold. Do
+        nothing if the lock is not held under this token."""
         lock_table = self._lock_table
         if mark_kind not in (WINDOW, OFFER):
             return invalid(f"the kind of mark to finish must be {WINDOW} or {OFFER}, got {mark_kind}")
@@ -90,8 +91,8 @@ class Marks:
         return self._release.release(client, slot, name, token, on_behalf=0)
 
     def _record_window(self, lock: Lock, window: int, until: int) -> None:
-        """Create or raise the window mark. The quota is not checked, because the mark replaces the hold being
-        released."""
+        """Create the window mark or raise its value. The quota is not checked, because the mark takes over the quota of
+        the hold that is being released."""
         mark = lock.mark(WINDOW)
         if mark is None:
             self._lock_table.touch(lock)

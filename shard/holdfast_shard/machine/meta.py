@@ -65,7 +65,7 @@ class MetaHead(msgspec.Struct, array_like=True):
     stamp: int = 0
     # From level 4 on:
     key_use_rows: int = 0
-    """The number of key usage rows, which are at the end of the snapshot."""
+    """The number of rows with API key usage. These rows are at the end of the snapshot."""
 
 
 _decode_head = decoder(MetaHead)
@@ -75,12 +75,12 @@ replace = msgspec.structs.replace
 
 class MetaMachine(BaseMachine):
     def __init__(self, record: MetaRecord, level: int = NEWEST, python: str | None = None) -> None:
-        """Create a meta machine. See :class:`TextRules` for ``python``. Without it, ``apply`` may raise
+        """Create a meta machine. See :class:`TextRules` for ``python``. If ``python`` is not given, ``apply`` may raise
         :class:`PythonUnknown`."""
         super().__init__(encode(record), level)
         self._python = python
         self._record = replace(record, tenants=())
-        """The cluster record without its tenants. Its version also covers the tenants."""
+        """The cluster record without its tenants. The record's version also increases when a tenant changes."""
         self.tenancy = Tenancy(record.tenants, level, python)
         self.quota_shares = QuotaShares(*_shared_out(record, self.tenancy))
         self._key_use = KeyUse()
@@ -210,8 +210,8 @@ class MetaMachine(BaseMachine):
     def _audit(self, batch: OperationBatch) -> Answers:
         """Return a page of the audit log.
 
-        The ``leases`` column carries the requesting tenant, and ``tokens`` the seq below which the page starts. The
-        options carry the limit and the filter.
+        The ``leases`` column carries the requesting tenant, and the ``tokens`` column carries the sequence number below
+        which the page starts. The options carry the limit and the filter.
         """
         options = batch.options.get(0, _PLAIN)
         try:

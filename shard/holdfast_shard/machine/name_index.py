@@ -1,4 +1,4 @@
-"""An index that finds the earliest of many numbered names under a prefix.
+"""An index of lock names with arrival numbers, which finds the earliest name under a prefix.
 
 Names are kept in sorted order, so names with a common prefix are adjacent. A name needs only one entry however many
 folders it has, and the index shares the string with the name's row.
@@ -13,12 +13,13 @@ from itertools import islice
 from typing import Final
 
 Entry = tuple[str, int]
-"""A name and its number in the order of arrival. Numbers are positive and unique; names may repeat."""
+"""A lock name and its arrival number. Numbers are positive and unique; names may repeat."""
 
 NONE: Final = 1 << 62
 """The result of a search that finds nothing. It is greater than every real number in the index."""
 PAGE_MAX = 512  # not Final, so that tests can lower it in compiled code
-"""The maximum number of entries in a page. A page with less than an eighth of this is merged with its neighbour."""
+"""The maximum number of entries in a page. A page with fewer than an eighth as many entries is merged with its
+neighbour."""
 
 
 class NameIndex:
@@ -31,9 +32,9 @@ class NameIndex:
         self._bounds: list[Entry] = []
         """The first entry of each page."""
         self._orders: list[list[int]] = []
-        """The numbers in each page, sorted."""
+        """The arrival numbers in each page, sorted."""
         self._earliest: list[int] = []
-        """The lowest number in each page."""
+        """The lowest arrival number in each page."""
 
     def add(self, entry: Entry) -> None:
         if not self._pages:
@@ -52,7 +53,7 @@ class NameIndex:
         self._changed(at)
 
     def earliest_at(self, name: str) -> int:
-        """Return the lowest number stored for exactly this name, or ``NONE``."""
+        """Return the lowest arrival number stored for exactly this name, or ``NONE``."""
         if not self._pages:
             return NONE
         at, position = self._locate(name)
@@ -65,14 +66,14 @@ class NameIndex:
         return found[1] if found[0] == name else NONE
 
     def earliest_under(self, prefix: str) -> int:
-        """Return the lowest number of the names that begin with ``prefix``, or ``NONE``."""
+        """Return the lowest arrival number of the names that begin with ``prefix``, or ``NONE``."""
         orders, begin, end = self._under(prefix)
         orders += self._earliest[begin:end]
         return min(orders) if orders else NONE
 
     def between(self, prefix: str, low: int, high: int, limit: int) -> list[int]:
-        """Return up to ``limit`` of the lowest numbers strictly between ``low`` and ``high`` for names under
-        ``prefix``."""
+        """Return the lowest arrival numbers of the names under ``prefix`` that lie strictly between ``low`` and
+        ``high``. At most ``limit`` numbers are returned."""
         orders, begin, end = self._under(prefix)
         orders.sort()
         runs: list[Iterator[int]] = [
@@ -81,8 +82,8 @@ class NameIndex:
         return list(islice(merge(*runs), limit))
 
     def _under(self, prefix: str) -> tuple[list[int], int, int]:
-        """Return the numbers under ``prefix`` from partly matching pages, and the index range of the fully matching
-        pages."""
+        """Find the names under ``prefix``. Return their arrival numbers from the pages that match only partly, and the
+        index range of the pages that match fully."""
         if not self._pages:
             return [], 0, 0
         first, begin = self._locate(prefix)

@@ -38,7 +38,8 @@ class Report(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields
 
 
 class ShareRow(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True):
-    """One share in a meta snapshot. Version ``GONE`` means that the group has yet to confirm the tenant's deletion."""
+    """One quota share, as stored in a snapshot of the meta group. Version ``GONE`` means that the group has yet to
+    confirm the tenant's deletion."""
 
     tenant: int
     group: int
@@ -62,11 +63,11 @@ class Share:
     def __init__(self, target: Sequence[int]) -> None:
         self.version = GENESIS_VERSION
         self.reported = 0
-        """The latest version that the group has confirmed."""
+        """The latest version of the share that the group has confirmed."""
         self.target = list(target)
-        """The amounts that the current version allows."""
+        """The amounts that the group may use under the share's current version."""
         self.reserved = list(target)
-        """An upper bound on what the group uses now, or can use before this reservation is raised."""
+        """An upper bound on the group's usage. The group cannot exceed it until this reservation is raised."""
         self.used = [0] * RESOURCES
         self.wanted = [0] * RESOURCES
 
@@ -80,9 +81,10 @@ class QuotaShares:
         self._quotas: dict[int, Quotas] = {}
         self._shares: dict[int, dict[int, Share]] = {}
         self._unreported: dict[int, dict[int, None]] = {group: {} for group in self.groups}
-        """For each group, the tenants whose latest share it has not confirmed, oldest first."""
+        """For each group, the tenants whose latest share the group has not confirmed yet, oldest first."""
         self._leaving: dict[int, dict[int, None]] = {group: {} for group in self.groups}
-        """For each group, the deleted tenants whose deletion it has not confirmed. Nothing else is kept about them."""
+        """For each group, the deleted tenants whose deletion the group has not confirmed yet. Nothing else is kept
+        about these tenants."""
         for number, quotas in tenants.items():
             self.set_quotas(number, quotas)
             for group, share in self._shares[number].items():
@@ -106,8 +108,8 @@ class QuotaShares:
             )
 
     def remove(self, tenant: int) -> None:
-        """Remove a deleted tenant, whose number is never reused. Each group is notified and drops the tenant once it
-        has no rows."""
+        """Remove a deleted tenant, whose number is never reused. Each group is notified and drops the tenant once none
+        of the tenant's rows remain."""
         if self._quotas.pop(tenant, None) is not None:
             del self._shares[tenant]
             for group in self.groups:
@@ -127,7 +129,8 @@ class QuotaShares:
     def _note_gone(self, group: int, use: Usage) -> None:
         """Track whether a group knows that a tenant is deleted.
 
-        A group that reports the tenant as live is notified again, because a delayed message may have recreated its row.
+        A group that reports the tenant as live is notified again, because a delayed message may have recreated the
+        tenant's row.
         """
         if not self._is_gone(group, use.tenant):
             return
@@ -236,7 +239,8 @@ class QuotaShares:
 
 
 def _move(shares: list[Share], resource: int, total: int, new_totals: bool) -> None:
-    """Set new targets for one resource. A reservation grows only out of the unreserved part of the total."""
+    """Set each group's new target for one resource. A group's reservation can grow only by taking quota that no group
+    has reserved."""
     free = total - sum(share.reserved[resource] for share in shares)
     if free < 0:
         # The total was lowered. Groups keep what they hold, so no group gets more until the reservations fit again.
@@ -281,15 +285,15 @@ def is_nearly_used(used: int, target: int) -> bool:
 
 
 def _is_worth_it(share: Share, resource: int, wish: int) -> bool:
-    """Return whether to raise a share. Small raises are skipped unless requests were rejected, because each move costs
-    an entry in three logs."""
+    """Return whether a share is worth raising. Small increases are skipped unless requests were rejected, because each
+    move of quota costs an entry in three Raft logs."""
     target = share.target[resource]
     return wish > target and (share.wanted[resource] > 0 or wish - target > target // 8)
 
 
 def _ideal(shares: list[Share], resource: int, total: int, short: list[bool]) -> list[int]:
-    """Split the total by demand. Half of the surplus goes to the groups that are short, because their demand may keep
-    growing."""
+    """Split the total by demand. Half of the surplus goes to the groups that are running out of quota, because their
+    demand may keep growing."""
     used = [share.used[resource] for share in shares]
     need = [share.used[resource] + share.wanted[resource] for share in shares]
     spare = total - sum(need)
@@ -306,14 +310,14 @@ def _ideal(shares: list[Share], resource: int, total: int, short: list[bool]) ->
 
 
 def even_split(total: int, parts: int) -> list[int]:
-    """Split ``total`` as evenly as possible. The first parts get the remainder."""
+    """Split ``total`` as evenly as possible. Any remainder is spread over the first parts."""
     share, rest = divmod(total, parts) if parts else (0, 0)
     return [share + (at < rest) for at in range(parts)]
 
 
 def max_min_fair(total: int, asked: Sequence[int]) -> list[int]:
-    """Split ``total`` with max-min fairness: no part gets more than it requests, or less than another part unless it
-    requests less."""
+    """Split ``total`` with max-min fairness. No part gets more than it requests, and a part gets less than another only
+    if it requests less."""
     given = [0] * len(asked)
     order = sorted(range(len(asked)), key=lambda at: (asked[at], at))
     for done, at in enumerate(order):

@@ -52,7 +52,8 @@ class Release:
         self._lock_table = lock_table
 
     def release(self, client: Client, slot: int, name: str, token: int, on_behalf: int) -> Answer:
-        """Release the hold with this token, or revoke it if an SDK's lock object elsewhere still relies on it.
+        """Release the hold with this token. If a lock object in another SDK client still relies on the hold, revoke it
+        instead.
 
         ``on_behalf`` is ``BY_HOLDER``, ``FOR_OTHER`` or 0 (see ``holdfast.protocol.frames``).
         """
@@ -123,7 +124,8 @@ class Release:
     def settle(
         self, client: Client, slot: int, name: str, token: int, held_ms: int, reliance: int, metadata: bytes
     ) -> Answer:
-        """Turn a delegated hold into an ordinary hold under ``token``, which its user has had for ``held_ms``.
+        """Turn a delegated hold into an ordinary hold under ``token``. The client's local user has already held the
+        lock for ``held_ms``.
 
         Any client may send this, because the client that acquired the hold may be gone. ``reliance`` says who relies on
         the hold from now on: ``SDK_HELD`` means a lock object of the sender, ``LEFT`` means a user that will take the
@@ -162,7 +164,8 @@ class Release:
         return (OK, token, hold.lease.deadline - lock_table.clock, None)
 
     def cancel(self, client: Client, seq: int, slot: int, name: str, lease_number: int, acquire_seq: int) -> Answer:
-        """Cancel the acquire ``acquire_seq``: free its hold or waiter, and make a late copy of it have no effect."""
+        """Cancel the acquire with sequence number ``acquire_seq``. Free its hold or waiter, and ensure that a delayed
+        duplicate of the acquire has no effect."""
         lock_table = self._lock_table
         if not 0 < acquire_seq < seq:
             return invalid("a cancel names an acquire with a lower seq")
@@ -196,13 +199,14 @@ class Release:
         return DONE
 
     def _handed_over(self, client: Client, seq: int, slot: int, name: str) -> Hold | None:
-        """Return the hold that the acquire ``seq`` obtained, if it has been handed over to a session."""
+        """Return the hold that the acquire with sequence number ``seq`` obtained, if that hold has been handed over to
+        a session."""
         hold = self._lock_table.handed_over.get((client.tenant.number, client.number, seq))
         return hold if hold is not None and hold.lock is self._lock_table.find(client.tenant, slot, name) else None
 
     def _find(self, lease: Lease, seq: int, response: Answer | None, slot: int, name: str) -> Hold | Waiter | None:
-        """Return the hold or waiter of the acquire ``seq`` in ``lease``. Search by name first, because a lease can be
-        large."""
+        """Return the hold or waiter of the acquire ``seq`` in ``lease``. Search by lock name first, because a lease can
+        cover many locks."""
         lock = self._lock_table.find(lease.client.tenant, slot, name)
         if lock is not None:
             waiter = lock.queue.get((lease.client.number, seq)) if lock.queue is not None else None
@@ -216,11 +220,13 @@ class Release:
 
 
 _AWAITING_RENEWER: Final = (0, 0)
-"""The value of ``Hold.kept`` after a SETTLE with ``LEFT``: only the client that takes the hold over will rely on it."""
+"""The value of ``Hold.kept`` after a SETTLE with ``LEFT``. It means that nobody will rely on the hold except the client
+that takes it over."""
 
 
 def _relied_on_until(hold: Hold, client: Client) -> int:
-    """Return the time until which another client may rely on a hold that ``client`` releases, or 0 if none does."""
+    """Return the time until which another client may rely on the hold that ``client`` is releasing, or 0 if no other
+    client relies on it."""
     if not hold.flags & SDK_HELD or hold.lease.client is client:
         return 0
     return hold.kept[1] if hold.kept is not None and hold.kept[0] == client.number else hold.lease.deadline

@@ -1,4 +1,5 @@
-"""Records of request ids that outlast their holds and waiters (``docs/internals/protocol.md``, Request ids)."""
+"""Records of request ids, which are kept after the requests' holds and waiters have ended
+(``docs/internals/protocol.md``, Request ids)."""
 
 from __future__ import annotations
 
@@ -11,18 +12,19 @@ from holdfast.protocol import limits
 
 class PastRequest(NamedTuple):
     key: bytes
-    """A digest of the request id and the name, so that the size of a record does not depend on the name."""
+    """A digest of the request id and the lock name. Using a digest keeps the size of a record independent of the name's
+    length."""
     when: int
     is_steal: bool
     has_robbed: bool
-    """Whether a copy of the request has already stolen the lock from a holder."""
+    """Whether an attempt of the request has already stolen the lock from a holder."""
     token: int
     """The token of the request's hold if that hold has ended, otherwise 0."""
 
 
 class RequestIds:
-    """The recent request ids of one tenant. Steals are stored separately, so that ordinary requests cannot displace
-    them."""
+    """The recent request ids of one tenant. The ids of requests that stole a lock are stored separately, so that
+    ordinary requests cannot evict them."""
 
     __slots__ = ("_others", "_steals")
 

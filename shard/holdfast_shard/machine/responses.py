@@ -49,7 +49,8 @@ def invalid(what: str) -> Answer:
 
 
 def wrong_name(name: str) -> Answer | None:
-    """Return an error response if the name is invalid, otherwise None. A name that has a row needs no check."""
+    """Return an error response if the lock name is invalid, otherwise None. A name that is already in the lock table
+    needs no check."""
     if 0 < len(name) * 4 <= NAME_BYTES_MAX and name.isprintable():
         return None  # a fast path for most names that avoids calling interpreted code
     try:
@@ -78,8 +79,8 @@ def wrong_texts(options: Options, tenant: Tenant) -> Answer | None:
 
 
 def lease_ended(client: Client, number: int, lease: Lease | None) -> Answer:
-    """Return a ``LEASE_ENDED`` response with the detail [reason, text]. The reason is NONE if no record of it
-    exists."""
+    """Return a ``LEASE_ENDED`` response with the detail [reason, text]. The reason is NONE if the group has no record
+    of why the lease ended."""
     if lease is not None:
         return refused(Status.LEASE_ENDED, [lease.dead or lease.revoked, lease.text])
     _, reason, text = client.ended.get(number, (0, int(Reason.NONE), ""))

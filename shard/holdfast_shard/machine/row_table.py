@@ -29,7 +29,8 @@ _SLOT_NUMBERS: Final = tuple(range(POOLS + 1))
 
 
 NAMES_PER_STEP: Final = 16
-"""The number of a pool's names that can be removed for the cost of freeing one waiter."""
+"""The number of lock names that can be removed from a pool of waiting claims for the same work as freeing one
+waiter."""
 
 
 class Observer(Protocol):
@@ -43,7 +44,8 @@ class RowTable(ClientTable):
         super().__init__(clock, level, stamp)
         self.tables: list[Table] = [{} for _ in _SLOT_NUMBERS]
         self.budget = 0
-        """The number of expired holds and waiters that this entry may still free. The rest wait for the next entry."""
+        """The number of expired holds and waiters that the current log entry may still free. The rest are left for the
+        next log entry."""
         self.observer: Observer | None = None
         self.unshown: deque[list[Hold]] = deque()
         """The holds of revoked sessions that have not been reported to the observer yet. Not replicated."""
@@ -70,8 +72,8 @@ class RowTable(ClientTable):
         return None if names is None else names.get(name)
 
     def row(self, tenant: Tenant, slot: int, name: str) -> Lock:
-        """Return the row of a name, creating it if necessary. The caller may change the row without touching it
-        first."""
+        """Return the row of a lock name, creating it if necessary. The caller may change the row without first
+        notifying a snapshot in progress."""
         if self.snapshot_observer is not None:
             self.snapshot_observer.lock(tenant.number, slot, name)
         table = self.tables[slot]
@@ -94,7 +96,7 @@ class RowTable(ClientTable):
         return lock.held is None and lock.queue is None and not lock.is_closed
 
     def is_claimable(self, lock: Lock) -> bool:
-        """Return whether the name is offered or a claim waits for it."""
+        """Return whether the lock name has an offer, or a claim is waiting for it."""
         return lock.name in lock.tenant.wanted or (lock.marks is not None and OFFER in lock.marks)
 
     def drop_if_free(self, lock: Lock) -> None:
@@ -157,7 +159,7 @@ class RowTable(ClientTable):
         self.drop_if_free(lock)
 
     def enlist(self, offer: Mark, order: int) -> None:
-        """Make an offer available to claims, behind the offers that became free earlier."""
+        """Make an offer available to claims. It is queued behind the offers that became available earlier."""
         self.touch(offer.lock)
         offer.order = order
         offer.lock.tenant.offers[order] = offer

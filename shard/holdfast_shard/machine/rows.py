@@ -18,7 +18,8 @@ from .timers import NEVER, Key, Timed, Timers
 from .tree import Tree
 
 Answer = tuple[int, int, int, Any]
-"""The response to one operation: (status, token, deadline relative to the clock of the operation's entry, detail)."""
+"""The response to one operation: (status, token, deadline, detail). The deadline is relative to the group clock at the
+operation's log entry."""
 
 KIND_LEASE: Final = 0
 KIND_WAITER: Final = 1
@@ -29,7 +30,7 @@ KIND_TENANT: Final = 5
 KIND_MARK: Final = 6
 
 POOLS: Final = SLOTS
-"""The extra slot that stores the rows at which claims wait. No lock name hashes to it."""
+"""An extra slot for the rows at which claims wait (pools). No lock name hashes to this slot."""
 OFFER: Final = int(MarkKind.OFFER)
 
 EXCLUSIVE: Final = int(Mode.EXCLUSIVE)
@@ -48,8 +49,8 @@ STOLEN: Final = 2
 """The values of ``Hold.why``, which records how a hold was obtained."""
 
 TOLD: Final = 2
-"""The bit in ``Hold.flags`` that is set once a repeated request has been given the hold. After that, no copy of the
-request can cancel it.
+"""The bit in ``Hold.flags`` that is set once the hold has been returned to a retry of its request. After that, no
+attempt of the request can cancel the hold.
 
 The other bit is ``SDK_HELD`` (``holdfast.protocol.frames``): a lock object in the hold's client relies on the hold.
 Other clients cannot free such a hold until that client releases it or its deadline passes.
@@ -75,23 +76,24 @@ class Tenant(Timed):
         self.timers = Timers(group_timers, number)
         """The deadlines of the tenant's rows, and of the tenant itself once it is deleted."""
         self.is_strained = False
-        """Whether the tenant has unprocessed deadlines or has been charged ``crowd_steps`` in the current entry."""
+        """Whether the tenant has unprocessed deadlines or has been charged ``crowd_steps`` in the current log entry."""
         self.crowd_steps = 0
-        """The cost, in the current entry, of the tenant's operations on names with many holders or waiters."""
+        """The work that the tenant's operations on locks with many holders or waiters have cost in the current log
+        entry."""
         self.work = 0
         """The number of rows expired, freed, dequeued, revoked or examined for the tenant so far. Not replicated."""
         self.last_token = stamp << TOKENS_PER_SECOND_BITS
-        """The latest fencing token. It never decreases, so tokens increase for every name. Each tenant has its own
+        """The latest fencing token. It never decreases, so the tokens of every lock increase. Each tenant has its own
         token and client counters, so that gaps reveal nothing about other tenants."""
         self.last_client = stamp << CLIENTS_PER_SECOND_BITS
         self.held = self.waiters = self.sessions = 0
         self.delegated: dict[DelegatedHold, None] = {}
         """The delegated holds that have not been recalled, in token order."""
         self.clients = 0
-        """The number of registered clients. When it is 0, only marks can remain, because a client is kept for longer
-        than its holds and their lock delays."""
+        """The number of registered clients. When it is 0, the tenant can have nothing left but marks, because a client
+        is kept until after its holds and their lock delays have ended."""
         self.seen = 0
-        """The time at which a deleted tenant was deleted or last had clients."""
+        """For a deleted tenant, the time of its deletion or the last time that it had clients."""
         self.bucket = None
         """The tenant's timer bucket. Only a deleted tenant has a timer."""
         self.version = 0
@@ -111,15 +113,15 @@ class Tenant(Timed):
         # The remaining fields are indexes derived from the rows.
         self.tree = Tree()
         self.offers: dict[int, Mark] = {}
-        """The offers whose names are free, by arrival number."""
+        """The offers whose locks are currently free, by arrival number."""
         self.offered = NameIndex()
         """An index of ``offers`` by name."""
         self.pools: dict[str, Lock] = {}
-        """The rows at which claims wait. The key is an offer prefix, or the claimed names with a newline before
-        each."""
+        """The pools, which are the rows at which claims wait. A pool's key is either an offer prefix, or the claimed
+        lock names with a newline before each."""
         self.wanted: dict[str, Lock | dict[Lock, None]] = {}
-        """The pools that wait for each name. A single pool is stored directly, because a dict would be several times
-        the size of the name."""
+        """The pools whose claims are waiting for each lock name. A single pool is stored without a dict around it,
+        because a dict would be several times the size of the name."""
         self.awaited: dict[Lock, None] = {}
         """The rows that have waiters."""
 
@@ -150,8 +152,8 @@ class Tenant(Timed):
         return self.last_order
 
     def lift(self, stamp: int) -> None:
-        """Raise the counters above all values issued before ``stamp``, even if the group was restored from a backup
-        since."""
+        """Raise the token and client counters above all values issued before the timestamp ``stamp``. This works even
+        if the group has since been restored from a backup."""
         self.last_token = max(self.last_token, stamp << TOKENS_PER_SECOND_BITS)
         self.last_client = max(self.last_client, stamp << CLIENTS_PER_SECOND_BITS)
 
@@ -186,7 +188,8 @@ class Tenant(Timed):
 class Client(Timed):
     """A registered client, identified by its tenant and number.
 
-    ``answers`` holds the responses to exactly the operations from ``watermark`` on that were applied, at most 4,096.
+    ``answers`` holds one response for each applied operation whose sequence number is at least ``watermark``. There are
+    at most 4,096 of them.
     """
 
     __slots__ = ("answers", "caller", "ended", "leases", "number", "seen", "tenant", "watermark")
@@ -198,12 +201,13 @@ class Client(Timed):
         self.answers: dict[int, Answer] = {}
         self.leases: dict[int, Lease] = {}
         self.ended: dict[int, tuple[int, int, str]] = {}
-        """The (time, reason, text) for each lease or ticket that ended without the client's request, by lease number or
-        seq."""
+        """The (time, reason, text) of each lease or ticket that ended although the client did not ask to end it. The
+        key is the lease number or the ticket's sequence number."""
         self.seen = seen
         """The time at which the client last sent an operation or had a lease removed."""
         self.caller = ""
-        """The caller of the client's latest batch, kept so that its holds share one string. Not replicated."""
+        """The string that identifies the sender of the client's latest batch. It is kept so that the client's holds can
+        share one string object. Not replicated."""
         self.bucket = None
 
     def due_key(self) -> Key:
@@ -211,7 +215,8 @@ class Client(Timed):
 
 
 class Lease(Timed):
-    """A plain lease, which covers a single hold or waiter and ends with it. Its number is the seq of the acquire.
+    """A plain lease, which covers a single hold or waiter and ends with it. Its number is the sequence number of the
+    acquire that created it.
 
     Most leases are plain, so the fields that only sessions need are class constants here to save memory.
     """
@@ -255,12 +260,12 @@ class Lease(Timed):
         self.only = None
 
     def find_seq(self, seq: int) -> Hold | Waiter | None:
-        """Return the hold or waiter that the acquire ``seq`` created, if any."""
+        """Return the hold or waiter that the acquire with sequence number ``seq`` created, if any."""
         return self.only if self.only is not None and self.only.seq == seq else None
 
 
 class Session(Lease):
-    """This group's part of a session, which is one lease for any number of holds and waiters."""
+    """The state of a session in this group: one lease that covers any number of holds and waiters."""
 
     __slots__ = (
         "forgotten", "held", "held_by_seq", "incarnation", "lost", "metadata", "origins", "over", "revoked", "session",
@@ -277,24 +282,25 @@ class Session(Lease):
         self.held: dict[int, Hold] = {}
         """The holds by token. Their order is arbitrary, because a snapshot restores rows by slot."""
         self.held_by_seq: dict[int, Hold] = {}
-        """The holds by the seq of their acquire. Holds that were handed over have no seq and are not included."""
+        """The holds, by the sequence number of their acquire. Holds that were handed over to the session have no such
+        number and are not included."""
         self.waiting: dict[int, Waiter] = {}
-        """The waiters by the seq of their acquire."""
+        """The waiters, by the sequence number of their acquire."""
         self.uncounted_holds = self.uncounted_waiters = 0
-        """The numbers of holds and waiters that use no quota. They let the session end without a scan of all its
-        items."""
+        """The numbers of holds and waiters that use no quota. With these counts, the session can be ended without
+        scanning all its holds and waiters."""
         self.lost: list[tuple[int, str, int, int]] = []
         """The (change number, name, token, reason) of each lost hold, kept until the owner acknowledges that change. At
         level 1 the first field is the time of the loss, and the record is kept for 60 s."""
         self.forgotten = 0
-        """The change number of the latest loss that was removed from ``lost``. From level 5 on."""
+        """The change number of the latest record that was removed from ``lost`` (level 5 and later)."""
         self.incarnation = b""
         """The value that distinguishes this session from others with the same id. SEAL sets it once."""
         self.origins: dict[int, tuple[int, int]] = {}
         """The (client, seq) of the original acquire of each hold that was handed over, by token (level 2 and later)."""
         self.over: list[int] | None = None
-        """The seqs or tokens that :meth:`next_over` has yet to return, in reverse order. The list is a cache derived
-        from the state, and may include items that are already freed."""
+        """The sequence numbers or tokens of the items that :meth:`next_over` has yet to return, in reverse order. The
+        list is a cache derived from the state, and may include items that are already freed."""
 
     def holds(self) -> list[Hold]:
         return [self.held[token] for token in sorted(self.held)]
@@ -369,7 +375,7 @@ class LockDelay:
 
 
 class Lock(Timed):
-    """The row of a name that has holders, waiters, a lock delay or marks. Other names have no row."""
+    """The row of a lock name that has holders, waiters, a lock delay or marks. Other lock names have no row."""
 
     __slots__ = ("delay", "held", "marks", "name", "queue", "requests", "semaphore", "slot", "tenant")
 
@@ -378,8 +384,8 @@ class Lock(Timed):
         self.slot = slot
         self.name = name
         self.held: Hold | list[Hold] | None = None
-        """The holders, or None if there are none. A single holder is stored directly, because a list would add an
-        eighth to the memory of a held lock."""
+        """The holders, or None if there are none. A single holder is stored directly, because a list would increase the
+        memory of a held lock by an eighth."""
         self.queue: OrderedDict[tuple[int, int], Waiter] | None = None
         """The waiters in queue order, keyed by (client, seq), or None if there are none."""
         self.semaphore: Semaphore | None = None
@@ -484,8 +490,8 @@ class Lock(Timed):
 
 
 class Mark(Timed):
-    """A gate, window or offer (see ``MarkKind``). An offer's value is the latest token issued before the offer was
-    made."""
+    """A gate, window or offer (see ``MarkKind``). An offer's value is the latest fencing token issued before the offer
+    was made."""
 
     __slots__ = ("kind", "lock", "order", "until", "value")
 
@@ -494,8 +500,8 @@ class Mark(Timed):
         self.kind = kind
         self.value = value
         self.until = until
-        """The expiry time, or 0 for a permanent mark. Permanent marks also have a timer, so that the timers list all
-        marks of a deleted tenant in order."""
+        """The expiry time, or 0 for a permanent mark. Permanent marks also have a timer, so that all marks of a deleted
+        tenant can be found in order through its timers."""
         self.order = 0
         """The arrival number of an offer while it is in ``Tenant.offered``, otherwise 0."""
         self.bucket = None
@@ -515,7 +521,8 @@ class Waiter(Timed):
         self.lease = lease
         self.seq = seq
         self.asked = asked
-        """The clock of the entry that carried the acquire. Deadlines sent to the client are relative to it."""
+        """The value of the group clock at the log entry that contained the acquire. Deadlines sent to the client are
+        relative to this time."""
         self.until = until
         self.mode = 0
         self.permits = 1
@@ -527,8 +534,8 @@ class Waiter(Timed):
         self.sdk_held = False
         """Whether the resulting hold gets the ``SDK_HELD`` flag."""
         self.patient = True
-        """False for a non-blocking acquire, which waits only for negative cache entries and delegated holds to be
-        recalled."""
+        """False for a non-blocking acquire. Such a request waits only while negative cache entries or delegated holds
+        are being recalled."""
         self.caller = ""
         self.order = 0
         """The arrival number of a tree lock or claim, otherwise 0."""
@@ -536,8 +543,8 @@ class Waiter(Timed):
 
     @property
     def uses_quota(self) -> bool:
-        """Whether the waiter counts in ``Tenant.waiters``. It stops counting when it or its lease is flagged as
-        ended."""
+        """Whether the waiter counts in ``Tenant.waiters``. It no longer counts once the waiter or its lease is flagged
+        as ended."""
         return self.bucket is not None and not self.lease.dead and not self.lease.revoked
 
     def due_key(self) -> Key:
@@ -545,7 +552,8 @@ class Waiter(Timed):
 
 
 class Revocation:
-    """The reason why a hold is being revoked, and the time at which it ends: the last deadline sent to its holder."""
+    """The reason why a hold is being revoked, and the time at which the hold ends. That time is the last deadline sent
+    to its holder."""
 
     __slots__ = ("reason", "text", "until")
 
@@ -579,20 +587,22 @@ class Hold(Timed):
         """A combination of the bits ``SDK_HELD`` and ``TOLD`` (level 2 and later)."""
         self.why = FREE
         self.counted = mode != CACHE
-        """Whether the hold needs its own unit of quota. A claimed hold does not while its offer exists."""
+        """Whether the hold needs its own unit of quota. A hold obtained by claiming an offer shares that offer's unit
+        for as long as the offer exists."""
         self.caller = ""
         self.order = 0
         """The arrival number of a tree lock, otherwise 0."""
         self.revocation: Revocation | None = None
         self.kept: tuple[int, int] | None = None
-        """The number of another client that renews this ``SDK_HELD`` hold, and the last deadline sent to any client
-        other than that one (level 3 and later)."""
+        """A pair for an ``SDK_HELD`` hold that a client other than its owner renews (level 3 and later). The first
+        value is the renewing client's number. The second is the last deadline that was sent to any other client."""
         self.bucket = None
         """The hold's timer bucket. Only a revoked hold has a timer."""
 
     @property
     def uses_quota(self) -> bool:
-        """Whether the hold counts in ``Tenant.held``. It stops counting when it or its lease is flagged as ended."""
+        """Whether the hold counts in ``Tenant.held``. It no longer counts once the hold or its lease is flagged as
+        ended."""
         return self.counted and not self.lease.dead and (self.revocation is None or self.bucket is not None)
 
     def due_key(self) -> Key:
@@ -613,5 +623,5 @@ class DelegatedHold(Hold):
         super().__init__(lock, lease, seq, token, EXCLUSIVE, 1, since)
         self.last_token = last_token
         self.answer_until = 0
-        """The time until which other requests wait for the client to respond to a recall, or 0 before a recall. A
-        recalled hold's lease cannot be extended."""
+        """The time until which other requests wait for the client to respond to a recall, or 0 if the hold has not been
+        recalled. After a recall, the hold's lease cannot be extended."""

@@ -107,7 +107,8 @@ class GlobalsRow(Row):
     clock: int
     tenants: list[TenantRow]
     unfreed: list[UnfreedRow]
-    """The items still to be freed. From level 5 on this list is empty, and they have their own chunks."""
+    """The ended items that are still to be freed. From level 5 on this list is empty, because the items are stored in
+    chunks of their own."""
     # From level 5 on:
     deferred: list[tuple[int, list[tuple[Task, Span]]]] = []
 
@@ -140,7 +141,7 @@ class ClientRow(Row):
 
 
 class LeaseRow(Row):
-    """A reference to a lease of the lock's tenant.
+    """A reference from a lock's row to one of its tenant's leases.
 
     ``plain`` is the (deadline, change, dead) of a plain lease. It is None for a session, which has its own row.
     """
@@ -220,9 +221,10 @@ class LockRow(Row):
 
 
 CHUNK_BYTES: Final = 1 << 20
-"""The size at which a chunk is closed. The largest possible row (10,000 holders and 10,000 waiters) adds 30 MiB."""
+"""The size at which a chunk is closed. The largest possible row (10,000 holders and 10,000 waiters) can take a chunk 30
+MiB over this size."""
 CHUNK_ROWS = 2000  # not Final, so that tests can lower it
-"""The number of rows, holds, waiters and responses examined at which a chunk is closed."""
+"""A chunk is closed once this many rows, holds, waiters and responses have been examined for it."""
 
 _Fields = tuple[Any, ...]
 """The fields of a row as a plain tuple, which has the same encoding as the row's struct."""
@@ -279,9 +281,11 @@ class Export:
         """The level when the snapshot started. The table may be upgraded while the snapshot is written."""
         self._buckets: list[dict[tuple[int, int], Client] | None] = [None if b else {} for b in lock_table.clients]
         self._slots: list[dict[int, dict[str, Lock]] | None] = [None if table else {} for table in lock_table.tables]
-        """The unwritten rows of each slot, or None before they are copied. ``_buckets`` works the same way."""
+        """The rows of each slot that have not been written yet, or None if the slot's row references have not been
+        copied yet. ``_buckets`` works the same way."""
         self._leases: dict[Client, dict[int, Lease]] = {}
-        """For each client that has been written, the leases that may include sessions still to be written."""
+        """The leases of each client whose row has been written. They may include sessions that still have to be
+        written."""
         self._unfreed: list[Lease | Hold | Waiter] = []
         self._were_there: set[Lease | Hold | Waiter] = set()
         """The items that changed while ``_unfreed`` was being written, and so may have been freed since the snapshot
@@ -360,8 +364,8 @@ class Export:
     # These generators yield after every row, so that entries can be applied in between.
 
     def _write_unfreed(self) -> Iterator[None]:
-        """Write the items still to be freed. They come first, because the observer sees every change only while no
-        other row has been written."""
+        """Write the ended items that are still to be freed. They must come first, because once any other row has been
+        written, the snapshot is no longer notified of every change."""
         for at, item in enumerate(self._unfreed):
             was_there = item in self._were_there or _is_there(self._lock_table, item)
             self._chunks.add(UNFREED, 0, (at, _unfreed_row(item)) if was_there else None)
@@ -573,7 +577,8 @@ def check_version(head: bytes | msgspec.Raw, *known: int) -> None:
 
 
 def check_level(level: int) -> None:
-    """Reject a snapshot with an unsupported level. A newer level can use a format version that this release knows."""
+    """Reject a snapshot with an unsupported level. Checking the format version is not enough, because a newer level may
+    use a version that this release knows."""
     if level > NEWEST:
         raise NewerRelease(f"the snapshot has level {level}, but this release supports up to {NEWEST}")
 
@@ -592,8 +597,8 @@ class _Import:
         self._unfreed: dict[int, UnfreedRow] = {}
         """The items still to be freed, by their position in the freeing order."""
         self._unfreed_keys: set[tuple[int, int, int, int]] = set()
-        """The (tenant, client, token, seq) of the items still to be freed. Expired items whose deadline has not been
-        processed are not included."""
+        """The (tenant, client, token, seq) of the items still to be freed. Items whose deadline has passed but has not
+        been processed yet are not included."""
         self._delegated: list[DelegatedHold] = []
         self._ordered: list[Hold | Waiter | Mark] = []
         """The tree locks and free offers, which must be added to their indexes in arrival order."""

@@ -122,7 +122,8 @@ def check_key(key: ApiKey, rules: TextRules = _NEWEST_RULES, *, stored: bool = F
 
 replace = msgspec.structs.replace
 ID_SHOWN: Final = 64
-"""The maximum number of characters of an unknown name that an error repeats, because callers can send any string."""
+"""The maximum number of characters of an unknown name that are quoted in an error message. The limit exists because
+callers can send any string."""
 
 
 class _NextRow(msgspec.Struct, array_like=True, tag=0):
@@ -161,11 +162,11 @@ class _Context:
     version: int
     """The version of the cluster record that will include the change."""
     key: ApiKey | None
-    """The actor's API key, or None if it no longer exists."""
+    """The API key of the actor (the caller who makes the change), or None if that key no longer exists."""
     home: int
     home_id: str
-    """The id of the actor's tenant, whose number is ``home``. They are "" and -1 if the actor's key no longer
-    exists."""
+    """The id of the actor's tenant. ``home`` is that tenant's number. If the actor's API key no longer exists,
+    ``home_id`` is empty and ``home`` is -1."""
 
 
 class Tenancy:
@@ -176,10 +177,11 @@ class Tenancy:
         self.next_number = 1
         """The next tenant number. Numbers are never reused."""
         self._answers: dict[bytes, tuple[int, Changed]] = {}
-        """The (tenant charged for the entry, response) of recent changes by change id, oldest first."""
+        """The responses to recent changes, by change id and oldest first. Each is stored with the tenant whose
+        retention limit it counts against."""
         self._retention = _retention_of_answers()
         self._more_keys = 0
-        """The total number of keys, not counting each tenant's first key."""
+        """The total number of API keys, not counting each tenant's first key."""
         self._touched_any = False
         self._by_id: dict[str, int] = {}
         self._by_key: dict[str, int] = {}
@@ -200,7 +202,8 @@ class Tenancy:
         self.audit = Audit(level, counted=dict.fromkeys(self.tenants, 0))
 
     def rise(self) -> None:
-        """Upgrade the state to level 2. Each tenant's audit numbers continue from those that it has already seen."""
+        """Upgrade the state to level 2. Each tenant's audit records are numbered on from the numbers that the tenant
+        has already seen."""
         self._level = REVOKING
         self.audit = Audit(REVOKING, self.audit.seq, self.audit.tail, dict.fromkeys(self.tenants, self.audit.seq))
         answers, self._answers = self._answers, {}
@@ -216,8 +219,8 @@ class Tenancy:
     def change(self, change: Change, version: int) -> tuple[Changed, bool]:
         """Apply a change exactly once. Return the response and whether any tenant changed.
 
-        If a tenant changed, the cluster record gets this ``version``. Rejections are remembered too, so that a late
-        copy of a rejected change does not take effect.
+        If a tenant changed, the cluster record gets this ``version``. Rejections are remembered too, so that a delayed
+        duplicate of a rejected change does not take effect.
         """
         if len(change.id) != CHANGE_ID_BYTES:
             return Changed(0, 0, int(Code.INVALID), f"a change id has {CHANGE_ID_BYTES} bytes"), False
@@ -299,7 +302,8 @@ class Tenancy:
     def _authorize(self, change: Change, number: int) -> ApiKey | None:
         """Check the actor's permission and return its key.
 
-        Return None if the key no longer exists and the change only records the outcome of an action that it started.
+        Return None if the key no longer exists and the change only records the outcome of an action that was started
+        with that key.
         """
         action = change.action
         home = self._by_key.get(change.key)

@@ -1,8 +1,8 @@
 """String validation and quoting for the meta machine that does not depend on the interpreter's Unicode tables.
 
 From level 5 on, labels follow the same rule as lock names, and ports must have ASCII digits. Below level 5, earlier
-releases used the interpreter's tables. If Python versions disagree on a character in such an entry, the result must
-match that of the Python version that first applied it.
+releases used the interpreter's tables. If Python versions disagree on a character in a log entry below level 5, the
+result must match that of the Python version that first applied the entry.
 """
 
 from __future__ import annotations
@@ -15,7 +15,8 @@ from holdfast.protocol.names import has_control_character
 
 
 class PythonUnknown(Exception):
-    """The result of an entry depends on the Python version that first applied it, and that version is not configured.
+    """The result of a log entry depends on the Python version that first applied it, and that version is not
+    configured.
 
     The entry has been partly applied, so the machine must not be used again.
     """
@@ -25,12 +26,14 @@ class PythonUnknown(Exception):
 class TextRules:
     level: int = NEWEST
     python: str | None = None
-    """The version under which earlier releases applied the entries below level 5, if the operator has stated it."""
+    """The Python version under which earlier releases applied the log entries below level 5, if the operator has
+    specified it."""
 
     def is_label(self, text: str, *, stored: bool = False) -> bool:
         """Return whether the characters of ``text`` are allowed in a label. May raise :class:`PythonUnknown`.
 
-        ``stored`` means that the state already contains this label, which proves that the original Python accepted it.
+        ``stored`` means that the state already contains this label, which proves that the Python version that first
+        applied it accepted it.
         """
         if self.level >= HARDENED:
             return not has_control_character(text)

@@ -17,11 +17,12 @@ replicas process timers in the same order. It never decreases while the item is 
 
 NEVER: Final = 1 << 62
 BUCKET_FULL: Final = 256
-"""The size at which a bucket stops accepting items that are due later than all of its own."""
+"""The size at which a bucket stops accepting items that are due later than every item already in it."""
 BUCKET_MAX: Final = 2048
 """The size at which a bucket is sorted and split."""
 SCANNED_MAX: Final = 64
-"""The size to which the first bucket is split, because that bucket is scanned whenever a deadline passes."""
+"""The number of items that the first bucket keeps when it is split. It is small because that bucket is scanned whenever
+a deadline passes."""
 
 _key_of: Final = itemgetter(0)
 
@@ -61,7 +62,8 @@ class Timers(Timed):
     __slots__ = ("_bounds", "_buckets", "_group", "_number", "_soonest", "quiet_until")
 
     def __init__(self, group: Timers | None = None, number: int = 0) -> None:
-        """Create the timers of tenant ``number``. They are themselves scheduled as one item in ``group``."""
+        """Create the timers of tenant ``number``. This object is itself scheduled as a single item in ``group``, the
+        timers of the whole group."""
         self._group = group
         self._number = number
         self.bucket = None
@@ -71,7 +73,8 @@ class Timers(Timed):
         self._bounds = [self._buckets[0].bound]
         """The lower bound of each bucket. The first bucket also takes the keys below its bound."""
         self._soonest: Timed | None = None
-        """The earliest item. It is valid only while it is still scheduled and due at ``quiet_until``."""
+        """The item with the earliest deadline. This cached value is valid only while that item is still scheduled and
+        is due at ``quiet_until``."""
 
     def due_key(self) -> Key:
         return (self.quiet_until, 0, self._number, 0, 0, "")

@@ -1,8 +1,8 @@
 """The index of conflicts between tree locks (``docs/internals/locks.md``, Tree locks).
 
-Every tree lock request, granted or waiting, has an arrival number. A request is granted when no earlier request above
-or below its name conflicts with it. This order is fair and cannot deadlock. Requests for the same name are ordered by
-that name's queue.
+Every tree lock request, granted or waiting, has an arrival number. A request is granted when no earlier request for an
+ancestor or descendant of its name conflicts with it. This order is fair and cannot deadlock. Requests for the same name
+are ordered by that name's queue.
 
 The index is rebuilt from the holds and waiters, so snapshots do not contain it.
 """
@@ -22,8 +22,8 @@ class _Requests:
     def __init__(self) -> None:
         self.index = NameIndex()
         self.earliest: dict[str, int] = {}
-        """The earliest request for each name. This duplicates ``index`` for speed, because every folder of a path is
-        looked up."""
+        """The earliest request for each lock name. This duplicates ``index`` for speed, because every ancestor of a
+        name has to be looked up."""
 
     def add(self, entry: Entry) -> None:
         self.index.add(entry)
@@ -50,7 +50,7 @@ class Tree:
         self._all, self._exclusive, self._waiting = _Requests(), _Requests(), _Requests()
 
     def blocks(self, name: str, order: int, exclusive: bool) -> bool:
-        """Return whether an earlier request above or below ``name`` conflicts with this one."""
+        """Return whether an earlier request for an ancestor or descendant of ``name`` conflicts with this request."""
         rivals = self._all if exclusive else self._exclusive
         if rivals.index.earliest_under(name + "/") < order:
             return True
@@ -73,8 +73,8 @@ class Tree:
     def remove(self, order: int, exclusive: bool) -> int:
         """Remove a request that is not waiting.
 
-        Return the arrival number up to which requests below its name may now be unblocked. Later requests remain
-        blocked by the next request of the same kind for that name.
+        Return the arrival number up to which requests for descendants of its name may now be unblocked. Later requests
+        remain blocked by the next request of the same kind for that name.
         """
         name = self.names.pop(order)
         self._all.remove((name, order))
@@ -83,7 +83,7 @@ class Tree:
         return (self._exclusive if exclusive else self._all).earliest.get(name, NONE)
 
     def awaited_above(self, name: str) -> list[str]:
-        """Return the folders above ``name`` for which a request waits."""
+        """Return the ancestors (folders) of ``name`` for which a request is waiting."""
         awaited = self._waiting.earliest
         return [folder for folder in folders_of(name) if folder in awaited] if awaited else []
 
@@ -91,5 +91,6 @@ class Tree:
         return self._waiting.index.earliest_under(name + "/") != NONE
 
     def waiting_below(self, name: str, low: int, high: int, limit: int) -> list[int]:
-        """Return the first ``limit`` requests between ``low`` and ``high`` that wait for a name below ``name``."""
+        """Return the first ``limit`` requests that wait for a descendant of ``name`` and have an arrival number between
+        ``low`` and ``high``."""
         return self._waiting.index.between(name + "/", low, high, limit)

@@ -13,16 +13,18 @@ from .rows import Tenant
 
 UNLIMITED: Final = 1 << 60
 CROWD_MAX = 32  # not Final, so that tests can lower it in compiled code
-"""The number of holders, waiters or pools of one name that an operation may read without being charged."""
+"""The number of holders, waiters or pools of one lock that an operation may read without being charged to the work
+budget."""
 TREE_STEPS: Final = 4
-"""The cost of checking whether a tree lock can be granted, which looks up each of its folders."""
+"""The work that it costs to check whether a tree lock can be granted. The check looks up each ancestor of the lock's
+name."""
 
 PASS_ON: Final = 0
 """The task that grants a lock to the waiters at the head of its queue."""
 SWEEP: Final = 1
-"""The task that grants the tree locks below a name that are no longer blocked."""
+"""The task that grants the tree locks on a name's descendants once they are no longer blocked."""
 SERVE: Final = 2
-"""The task that grants a free name to the oldest claim that waits for it."""
+"""The task that grants a free lock to the oldest claim that waits for it."""
 RECALL: Final = 3
 """The task that recalls a tenant's delegated holds."""
 
@@ -34,7 +36,7 @@ EVERYTHING: Final = (0, NONE)
 
 
 def widened(old: Span | None, new: Span) -> Span:
-    """Return the smallest span that covers both."""
+    """Return the smallest span that covers both of the given spans."""
     return new if old is None else (min(old[0], new[0]), max(old[1], new[1]))
 
 
@@ -64,7 +66,7 @@ class Work:
         return tenant in self.deferred and task in self.deferred[tenant]
 
     def strain(self, tenant: Tenant) -> None:
-        """Make the tenant's remaining operations in this entry take the slow path, which checks deadlines and the
+        """Make the tenant's remaining operations in this log entry take the slow path, which checks deadlines and the
         budget."""
         if not tenant.is_strained:
             tenant.is_strained = True

@@ -28,7 +28,7 @@ SNAPSHOT_STEP_S = 0.002
 SNAPSHOT_PAUSE_S = 0.010
 """The pause between two snapshot steps, which limits a snapshot to a sixth of a core.
 
-All replicas of a group start their snapshots at the same entry and must keep serving meanwhile. A million rows take
+All replicas of a group start their snapshots at the same log entry and must keep serving meanwhile. A million rows take
 about twenty seconds, during which the log keeps growing.
 """
 TURNS_MAX = 8
@@ -72,10 +72,12 @@ class EngineLoop:
         self._scheduled = False
         self._stopped = False
         self._idle_until = 0.0
-        """The time at which a group service or the journal next needs a turn. The host has its own, in `wakeup`."""
+        """The time at which a group service or the journal next needs a turn. The Raft host's next turn is tracked
+        separately, in its `wakeup` property."""
         self._timer: asyncio.TimerHandle | None = None
         self._timer_at = inf
-        """The time at which the timer fires. It is never later than the next turn is due, but often earlier."""
+        """The time at which the timer fires. The timer never fires after the next turn is due, but it often fires
+        earlier."""
         self._synced_at = self._now()
         """The time of the last journal sync."""
         self.syncs = Durations()
@@ -194,7 +196,8 @@ class EngineLoop:
     def _arm(self, now: float) -> None:
         """Set the timer for the next turn, unless it is already set for an earlier time.
 
-        Most turns postpone the next one, and cancelling a timer would cost an extra event loop iteration.
+        Most turns move the next turn to a later time. The earlier timer is left in place, because cancelling it would
+        cost an extra event loop iteration.
         """
         at = min(self.host.wakeup, self._idle_until)
         if at <= now:

@@ -34,8 +34,8 @@ class Clocks:
         return int(self._wall() * 1000)
 
     def unix_s(self) -> float:
-        """Return the median Unix time. Of two middle values use the earlier, because a stamp can never be taken
-        back."""
+        """Return the median Unix time. If there are two middle values, use the earlier one, because a timestamp that
+        has been written to the log can never be taken back."""
         now = self._monotonic()
         return median_low([self._wall(), *(now + ahead for ahead in self._ahead_s.values())])
 

@@ -16,7 +16,7 @@ class Handovers:
         self.by_tenant: dict[int, Durations] = {}
 
     def add(self, events: list[Event], seconds: float) -> None:
-        """Record ``seconds`` once for each tenant that has a grant among the events of an entry.
+        """Record ``seconds`` once for each tenant that was granted a lock in the events of one log entry.
 
         ``seconds`` is the time from the arrival of the entry's first request until its events are sent.
         """

@@ -1,7 +1,7 @@
-"""Rejects labels whose validity depends on the Python version before they enter a log that is below level 5.
+"""Keeps labels out of a log below level 5 if their validity depends on the Python version.
 
-Current routers reject such labels too, but routers of earlier releases do not. A single such entry would stop every
-upgraded node.
+Current routers reject such labels too, but routers of earlier releases do not. A single log entry with such a label
+would stop every upgraded node.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from holdfast.protocol.messages import Refusal
 
 
 def refusal_of_labels(group_request: bytes, level: int) -> Refusal | None:
-    """Return the refusal of a request to the meta group, or None if the leader may propose it."""
+    """Return the rejection for a request to the meta group, or None if the leader may propose the request."""
     if level >= HARDENED:
         return None
     try:

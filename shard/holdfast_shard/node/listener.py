@@ -1,4 +1,5 @@
-"""Accepts connections from routers, peers and operators. Each sends a HELLO, then the messages that its role allows."""
+"""Accepts connections from routers, peers and operators. Each caller sends a HELLO, then the messages that its role
+allows."""
 
 from __future__ import annotations
 
@@ -50,7 +51,8 @@ After a reminder, all of the router's clients poll for their pending results. A 
 a few clients receive large responses, must not trigger that every time.
 """
 ROUTES_KEPT = 100_000
-"""The number of client routes per group above which routes of clients that the group has forgotten are evicted."""
+"""The number of client routes per group above which eviction starts. Only the routes of clients that the group has
+forgotten are evicted."""
 
 Client = tuple[int, int]
 """A client's identity within a group: (tenant, client number)."""
@@ -154,7 +156,7 @@ class Listener:
             self._callers[connection] = Caller(connection)
 
     def _on_flow(self, connection: Connection) -> None:
-        """Resend the roles of the groups whose events a router missed, once it resumes reading.
+        """When a router resumes reading, resend the roles of the groups whose events it missed.
 
         This reminder makes the router's clients poll for their pending results.
         """
@@ -168,7 +170,8 @@ class Listener:
         self._loop.call_later(REMIND_EVERY_S, self._remind_again, caller)
 
     def _remind_again(self, caller: Caller) -> None:
-        """End the rate limit on reminders, and send another one if the caller has missed more events."""
+        """End the minimum interval between two reminders, and send another reminder if the caller has missed more
+        events."""
         caller.reminded = False
         self._on_flow(caller.connection)
 
@@ -284,7 +287,8 @@ class Listener:
             self._on_input()
 
     def _refuse_watch(self, caller: Caller, group: int, request: int, code: Code, text: str) -> None:
-        """Reject a watch with WATCHED. A REFUSED could be mistaken for the response to a group request with that ID."""
+        """Reject a watch with a WATCHED message. A REFUSED message could be mistaken for the response to a group
+        request with the same request ID."""
         caller.connection.send(Msg.WATCHED, group, request, encode(Watched(False, [], Refusal(code, text))))
 
     def _learn(self, group: int, caller: Caller, senders: list[Sender]) -> None:
@@ -467,6 +471,7 @@ class Listener:
 
 
 def _listens(caller: object) -> bool:
-    """Return whether the caller is reading. A router that is not reading is notified when it resumes."""
+    """Return whether the caller is reading from its connection. A router that is not reading is told about missed
+    events when it resumes."""
     assert isinstance(caller, Caller)
     return not caller.connection.paused

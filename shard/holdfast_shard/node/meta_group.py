@@ -33,7 +33,8 @@ BEAT_S = 1.0
 
 
 class MetaWatch:
-    """Sends the meta record to routers: the full record when a router connects, then every change without gaps."""
+    """Sends the meta group's cluster record to routers. A router gets the full record when it connects, and every
+    change after that."""
 
     def __init__(
         self,
@@ -119,8 +120,8 @@ class AuditFile:
     def follow(self, audit: Audit) -> None:
         """Append the new audit records to the file.
 
-        After a snapshot is installed, the state may lack some records. A line then lists them as missing; they are in
-        the files of the other nodes.
+        After a snapshot is installed, the state may lack some records. A line in the file then lists those records as
+        missing. They can be found in the audit files of the other nodes.
         """
         if audit.seq <= self._seq:
             return

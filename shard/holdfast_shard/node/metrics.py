@@ -24,7 +24,7 @@ from .tenant_metrics import TenantMetrics
 POINTS_MAX: Final = 10_000
 """The maximum number of data points per instrument. It is far above the number of groups on a node."""
 DIGEST_BYTES: Final = 6
-"""The number of digest bytes that are exported as a metric value. A float represents this many exactly."""
+"""The number of digest bytes that are exported as a metric value. A float can represent this many bytes exactly."""
 
 
 class Watched(Protocol):
@@ -65,7 +65,8 @@ class NodeMetrics:
         return replica.term if replica.engine.leading else None
 
     def _look(self) -> None:
-        """Copy the values that change with each entry. This runs on the event loop; another thread reads the copies."""
+        """Copy the metric values that change with each log entry. This runs on the event loop, and another thread reads
+        the copies."""
         self._counts = {group: machine.counts() for group, machine in self._engine.machines.items()}
         self._checkpoints = {
             group: {1: (machine.digest_index, machine.digest), **machine.checkpoints}

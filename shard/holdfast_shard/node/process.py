@@ -51,7 +51,8 @@ __all__ = [
 ]  # fmt: skip
 
 LOG_TAIL_BYTES = 16 << 20
-"""The amount of log that each group keeps after compaction, and also the log growth that triggers a snapshot.
+"""The amount of log that each group keeps after compaction. A snapshot is also triggered when the log has grown by this
+amount.
 
 This is below the engine's default, because the log is held in memory and is applied again after a restart.
 """
@@ -300,7 +301,8 @@ class Node:
             service.rise(level, told)
 
     def _require(self, level: int) -> Refusal | None:
-        """Require ``level`` from now on: releases that do not support it can neither use this disk nor connect."""
+        """Require ``level`` from now on. Releases that do not support that level can then neither use this data
+        directory nor connect to this node."""
         older = self.listener.older_than(level)
         if older:
             return Refusal(Code.CONFLICT, f"{older[0]} does not support level {level}: upgrade it first")

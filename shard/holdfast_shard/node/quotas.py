@@ -1,4 +1,5 @@
-"""Moves quota shares between groups. Group leaders report their usage, and the meta group's leader balances it.
+"""Moves quota shares between groups. Group leaders report their usage, and the meta group's leader rebalances the
+shares.
 
 The balancer proposes the reports to the meta group and sends the resulting shares to the lock groups. It passes no
 state to the next leader. If a report or share is lost, the meta state machine still shows the difference, so it is sent
@@ -76,7 +77,7 @@ class QuotaBalancer:
         self._leaders: dict[int, tuple[int, int]] = {}
         """The last known leader of each group, as (term, node)."""
         self._ids_told: dict[int, int] = {}
-        """The version of the meta record whose tenant IDs were last sent to each node."""
+        """For each node, the version of the meta group's record from which it was last sent the tenant IDs."""
         self._dialing: list[asyncio.Task[None]] = []
         self._timer: asyncio.TimerHandle | None = None
         self._due_at = 0.0
@@ -284,7 +285,8 @@ SCAN_S = 0.2
 SCAN_SHARE = 0.02
 """The fraction of a core that scans may use. The scan interval is extended to stay below it."""
 PROMPT_S = 0.02
-"""The minimum interval between reports of a group. An exhausted quota share is reported within this time."""
+"""The minimum interval between two usage reports for one group. An exhausted quota share is reported within this
+time."""
 WANTED_S = 1.0
 """The time for which a quota rejection counts as a request for a larger share."""
 SMALL = 16
@@ -314,8 +316,8 @@ class UsageReporter:
             if isinstance(machine, LockMachine)
         }
         self.noteworthy = [group.machine.noteworthy for group in self._groups.values()]
-        """Each group's set of tenants with urgent changes. While all are empty, :meth:`after_turn` has nothing to
-        do."""
+        """For each group, the tenants whose usage must be reported urgently. While all these sets are empty,
+        :meth:`after_turn` has nothing to do."""
         self._send = send
         self._now = now
         self._timer: asyncio.TimerHandle | None = None
@@ -375,19 +377,21 @@ class _Group:
         """The term to which the reports in ``_told`` belong."""
         self._told: dict[int, Usage] = {}
         self._demand: dict[int, tuple[float, Amounts]] = {}
-        """The unmet demand of each tenant, as (expiry time, additional amounts)."""
+        """The quota that each tenant has requested but not received, as (time at which the request expires, additional
+        amounts)."""
 
     def forget(self) -> None:
         self._told.clear()
 
     def keep(self, tenants: list[int]) -> None:
-        """Forget all tenants except ``tenants``; the others have been deleted."""
+        """Forget all tenants that are not in ``tenants``, because they have been deleted."""
         if len(self._told) > len(tenants):
             self._told = {number: self._told[number] for number in tenants if number in self._told}
             self._demand = {number: self._demand[number] for number in tenants if number in self._demand}
 
     def leads(self) -> bool:
-        """Return whether this replica is a ready leader, and reset the report state in a new term.
+        """Return whether this replica is the leader and has applied all entries from earlier terms. If a new term has
+        started, also reset the record of what has been reported.
 
         Only a leader that has applied all earlier entries knows the current usage.
         """
@@ -421,7 +425,8 @@ class _Group:
 def _is_minor_change(told: Usage, use: Usage, share: Amounts) -> bool:
     """Return whether the usage has changed too little for the meta group to move any quota.
 
-    Usage above a reduced share is always reported exactly, because it stays reserved for the group until it drops.
+    If a share was reduced below the current usage, the usage is always reported exactly, because that amount stays
+    reserved for the group until the usage drops.
     """
     if (told.version, told.wanted) != (use.version, use.wanted):
         return False

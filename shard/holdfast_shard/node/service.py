@@ -39,7 +39,7 @@ ENTRIES_IN_FLIGHT_MAX = 4
 PENDING_BYTES_MAX = 32 << 20
 PENDING_REQUESTS_MAX = 16_384
 PENDING_RETRY_MS = 100
-"""The retry delay after an overload: the time a full queue takes to drain on the slowest supported disk."""
+"""The retry delay after an overload. It is the time that a full queue takes to drain on the slowest supported disk."""
 
 READ_RETRY_MS = 100
 _NO_ANSWERS = encode([])
@@ -179,7 +179,7 @@ class GroupService:
     ) -> None:
         """Create the service for a group.
 
-        ``stamp`` returns the stamp for the current time, or 0 if no clock can be trusted (see
+        ``stamp`` returns the current timestamp for a log entry, or 0 if no clock can be trusted (see
         ``holdfast.protocol.levels``).
         """
         self.group = group
@@ -188,7 +188,8 @@ class GroupService:
         self._propose = propose
         self._stamp = stamp
         self._stamped_term = 0
-        """The last term in which this replica proposed an entry. The first entry of each term carries a stamp."""
+        """The last term in which this replica proposed a log entry. A leader's first entry in each term carries a
+        timestamp."""
         self._rising: list[tuple[int, Told]] = []
         """The pending requests to raise the group's level, as (level, result callback)."""
         self.watches = Watches(group, machine) if isinstance(machine, LockMachine) else None
@@ -197,15 +198,17 @@ class GroupService:
         self._reads: deque[GroupRequest] = deque()
         self._reads_bytes = 0
         self._readable: deque[GroupRequest] = deque()
-        """The reads whose barrier entry has been applied, so that they can be served from the current state."""
+        """The reads that can now be served from the current state, because a log entry proposed after their arrival has
+        been applied."""
         self._in_flight: dict[int, _ProposedEntry] = {}
-        """The entries that this replica has proposed and whose outcome is still open, by ascending index."""
+        """The log entries that this replica has proposed and whose outcome is not known yet, by ascending index."""
         self.commits = Durations()
         """The histogram of the time from proposing an entry to committing it."""
         self.recent_commits = recent_durations()
         self.handovers = Handovers()
         self.due_at = 0.0
-        """The time of this group's next turn, in seconds on the engine loop's clock. A replica change moves it up."""
+        """The time of this group's next turn, in seconds on the engine loop's clock. A change in the replica's state
+        makes the turn due earlier."""
         self._quiet_until = (0, 0.0)
         """A cached lower bound for the group's next expiry, as (group clock reading, engine loop time)."""
         self.replies: list[Reply] = []
@@ -224,8 +227,8 @@ class GroupService:
     # Input.
 
     def rise(self, level: int, told: Told) -> None:
-        """Raise the group to ``level``. ``told`` is called once: with None after the change is applied, or a
-        refusal."""
+        """Raise the group to ``level``. ``told`` is called once, either with None after the change is applied or with
+        the reason for rejecting it."""
         if self.machine.level >= level:
             told(None)
         elif self._replica.proposes:
@@ -326,8 +329,8 @@ class GroupService:
             self._refuse_pending()
 
     def rest(self, now: float) -> None:
-        """Set ``due_at`` to the time of the next turn, or to infinity if only input or an applied entry can cause
-        one."""
+        """Set ``due_at`` to the time of the next turn. Set it to infinity if no turn is needed until new input arrives
+        or a log entry is applied."""
         wait_ms: int | None = None
         if self._readable or (self.watches is not None and self.watches.busy and self.watches.pending):
             wait_ms = 0
@@ -366,7 +369,8 @@ class GroupService:
         self._recall()
 
     def _recall(self) -> None:
-        """Queue recalls for the delegated holds that reads have encountered, so that their clients report the user."""
+        """Queue recalls for the delegated holds that reads have encountered. A recall makes the hold's client report
+        who is using the lock."""
         if isinstance(self.machine, LockMachine):
             for body in self.machine.take_recalls():
                 self.write(GroupRequest(None, 0, body))
@@ -402,7 +406,7 @@ class GroupService:
         return None
 
     def _gather(self, now: float) -> list[GroupRequest]:
-        """Take the group requests for the next entry from the queue."""
+        """Take the group requests for the next log entry from the queue."""
         group_requests: list[GroupRequest] = []
         size = 0
         pending = self._pending
@@ -444,10 +448,10 @@ class GroupService:
         self._in_flight[proposal.index] = _ProposedEntry(proposal.term, now, group_requests, reads)
 
     def _control(self) -> Control | None:
-        """Return the control part for a leader's first entry or for an entry that raises the level.
+        """Return the ``Control`` record for a leader's first log entry, or for an entry that raises the level.
 
-        The first entry carries a stamp because the state may have been restored from an older copy. Tokens that were
-        issued after that copy was made must not be issued again.
+        The first entry carries a timestamp because the state may have been restored from an older copy. Tokens that
+        were issued after that copy was made must not be issued again.
         """
         level = max(level for level, _ in self._rising) if self._rising else 0
         if not level and self.machine.level < REVOKING:

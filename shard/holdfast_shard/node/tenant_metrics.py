@@ -27,11 +27,13 @@ TENANTS_LABELLED_MAX: Final = 1000
 OTHER: Final = "(other)"
 """The shared label of all tenants beyond ``TENANTS_LABELLED_MAX``. It is not a valid tenant ID."""
 COLLECT_S: Final = 0.02
-"""The event loop time that one scrape may use. Groups that do not fit are collected first in the next scrape."""
+"""The time that one scrape may spend on the event loop. Groups that are not reached in that time are collected first in
+the next scrape."""
 
 _BOUNDS_S: Final = tuple(2**n / 1000 for n in range(DURATION_BUCKETS - 1))
 _ENDS: Final = (Reason.RELEASED, Reason.EXPIRED, Reason.STOLEN, Reason.FORCED, Reason.SESSION_ENDED)
-"""The end reasons that are exported even when their count is zero, so that a query detects the first increase."""
+"""The reasons for a hold to end that are exported even when their count is zero, so that a query detects the first
+increase."""
 
 
 class _Series:
@@ -73,7 +75,7 @@ class _Group:
         self._led_term = led_term
         self._series = series
         self._term: int | None = None
-        """The term whose entries are being counted, or None if this node is not its leader."""
+        """The term whose log entries are being counted, or None if this node is not the group's leader."""
         self._counted: dict[int, Totals] = {}
         self._handovers_counted: dict[int, tuple[list[int], float]] = {}
         self._index = 0

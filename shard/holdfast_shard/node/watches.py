@@ -51,7 +51,7 @@ class Watches:
         """The prefix watches by tenant, prefix length and prefix. Matching a name takes one lookup per distinct
         length."""
         self._changed: dict[tuple[int, str], int] = {}
-        """The slot of each (tenant, name) whose change has not been reported yet."""
+        """The (tenant, lock name) pairs with a change that has not been reported yet, each mapped to its slot."""
         self._due: dict[_Watch, None] = {}
         """The watches that have a notice pending, as an ordered set."""
         self._refused: list[Notice] = []

@@ -171,7 +171,7 @@ class Compaction:
         return self._store.receive(index, term, size, crc)
 
     def adopt(self, receiver: SnapshotReceiver) -> bool:
-        """Verify, store and load a snapshot received from the leader. If that fails, change nothing and return
+        """Verify, store and load a snapshot received from the leader. If any step fails, change nothing and return
         False."""
         try:
             snapshot = receiver.finish()
@@ -206,8 +206,8 @@ class _Outgoing:
         self.acknowledged = 0
         self.nudged_at = -1
         self.rewound_to = -1
-        """The offset of the last resend. Every chunk in flight after a gap triggers a request for it; one resend is
-        enough."""
+        """The offset from which the leader last resent the snapshot. After a lost chunk, every later chunk in flight
+        makes the follower request that same offset, and one resend is enough."""
 
 
 class _Incoming:
@@ -259,13 +259,13 @@ class SnapshotTransfer:
         self._outgoing.clear()
 
     def lost(self, peer: int) -> None:
-        """Forget the transfer to `peer` after a connection change. The follower reports where the next one can
-        resume."""
+        """Forget the transfer to `peer` after a connection change. The follower will report the offset from which the
+        next transfer can resume."""
         self._outgoing.pop(peer, None)
 
     def nudge(self, peer: int, match: int) -> None:
-        """Handle a heartbeat response during a transfer: resend the window if no chunk was confirmed since the last
-        one."""
+        """Handle a heartbeat response during a transfer. If the follower has confirmed no chunk since the previous
+        heartbeat response, resend the unconfirmed chunks."""
         transfer = self._outgoing.get(peer)
         if transfer is None or match >= transfer.snapshot.index:
             self._outgoing.pop(peer, None)

@@ -77,8 +77,8 @@ class AppendFile(Protocol):
         """Write the buffers in order, without concatenating them in memory."""
 
     def sync(self) -> None:
-        """Block until all written data is durable. After an error, the data on disk can never be trusted
-        (fsyncgate)."""
+        """Block until all written data is durable. After an error, the data on disk can no longer be trusted, even if a
+        later sync succeeds ("fsyncgate")."""
 
     def trim(self) -> None:
         """Remove the preallocated space from the end of the file. Call this after the last write."""
@@ -145,8 +145,8 @@ class Disk(Protocol):
 
 
 class _SlowSyncs:
-    """A rate-limited log of slow syncs: at most one message per ``SLOW_SYNC_LOG_S``, with a count since the last
-    one."""
+    """Logs slow syncs, at most once per ``SLOW_SYNC_LOG_S``. Each message gives the number of slow syncs since the
+    previous message."""
 
     def __init__(self) -> None:
         self._silent_until = 0.0
@@ -379,8 +379,8 @@ class RealDisk:
     def lock(self) -> None:
         """Lock the directory until `close` is called or the process exits. Calling this again has no effect.
 
-        This locks both the directory, because earlier releases lock only that, and a file, because NFS propagates only
-        file locks to other machines.
+        Two locks are taken. The directory itself is locked because earlier releases lock nothing else. A file in it is
+        locked because NFS propagates only file locks to other machines.
         """
         try:
             fcntl.flock(self._fd, fcntl.LOCK_EX | fcntl.LOCK_NB)

@@ -1,8 +1,8 @@
 """Election timing: pre-vote, check-quorum, term notices and leadership transfer.
 
-This module replaces PySyncObj's election timers but keeps its voting rules. While a leader is alive, it rejects only
-pre-votes and never real vote requests. Rejecting those would permanently lock out a node that has already increased its
-term.
+This module replaces PySyncObj's election timers but keeps its voting rules. While a leader is alive, a replica rejects
+only pre-votes and never real vote requests. Rejecting real vote requests would permanently lock out a node that has
+already increased its term.
 """
 
 from __future__ import annotations
@@ -28,12 +28,12 @@ RETRY: Final = (0.3, 0.6)
 BROKEN_RETRY: Final = (0.08, 0.2)
 """The shorter range that replaces `RETRY` while the connection to the leader is down.
 
-The other members may not have noticed the failure yet.
+The first attempt may fail only because the other members have not noticed the failure yet.
 """
 
 LAGGING_ENTRIES: Final = 256
-"""The number of unapplied entries above which a replica is lagging. As leader, it could not serve until it caught
-up."""
+"""The number of unapplied entries above which a replica counts as lagging. If such a replica became leader, it could
+not serve requests until it had caught up."""
 LAGGING_WAIT_S: Final = 0.3
 """The extra delay before a lagging replica starts a pre-vote, so that an up-to-date replica can win instead."""
 
@@ -47,7 +47,7 @@ class Elections:
         self._rng = rng
         self._heard_at = -1e9
         self._leader_lost = False
-        """Whether the last leader disconnected or resigned, with no message from any leader since then."""
+        """Whether the last leader has disconnected or resigned, and no leader has sent a message since then."""
         self._asked_term: int | None = None
         """The term in which the current pre-vote was started, or None if `_consents` is not collecting responses."""
         self._consents: set[int] = set()
@@ -209,7 +209,8 @@ class Elections:
         return peer not in self._voters
 
     def on_term_notice(self, peer: int, message: TermNotice, now: float) -> None:
-        """Do nothing more: the replica has already adopted the higher term and scheduled a pre-vote."""
+        """Do nothing, because receiving the notice has already made the replica adopt the higher term and schedule a
+        pre-vote."""
 
     def take_term(self, term: int, now: float) -> None:
         """Adopt a higher term seen in a peer's message, and schedule a pre-vote in that term without the usual

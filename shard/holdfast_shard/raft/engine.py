@@ -250,7 +250,7 @@ class Engine(SyncObj):  # type: ignore[misc]
         """Record that a follower has replicated the log up to `index`.
 
         Only a leader may call this, and `index` must not exceed the leader's own durable index. The effect is the same
-        as passing a `next_node_idx` message to the library, without the cost of its message dispatch.
+        as passing a `next_node_idx` message to the library, without the cost of the library's message dispatch.
         """
         self._SyncObj__lastResponseTime[peer] = now
         if index > self._SyncObj__raftMatchIndex[peer]:

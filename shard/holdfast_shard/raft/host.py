@@ -30,10 +30,11 @@ if TYPE_CHECKING:
 __all__ = ["LEADING_TURN_S", "REPLACES", "TURN_MAX_S", "Applier", "MultiRaftHost", "Replica"]
 
 TURN_MAX_S: Final = 0.1
-"""The most lease time that one turn of the loop can consume, so that a stall or a clock jump does not expire leases."""
+"""The maximum time that one turn of the loop counts against leases. The cap keeps a stall or a clock jump from expiring
+them."""
 LEADING_TURN_S: Final = 0.05
-"""The longest interval between turns on a leader. It is below `TURN_MAX_S`, so that the cap does not slow lease
-time."""
+"""The longest interval between turns on a leader. It is below `TURN_MAX_S`, so that this cap does not normally slow
+down the clock that leases use."""
 
 
 class MultiRaftHost:
@@ -72,8 +73,8 @@ class MultiRaftHost:
         Applying an entry does not count as a change; see `applied`.
         """
         self.dropped = 0
-        """The number of messages dropped as malformed, stale, duplicate, or for a group that the sender does not
-        share."""
+        """The number of messages that were dropped because they were malformed, stale or duplicates, or were for a
+        group that the sender is not a member of."""
         self._journal = journal
         self._config = config
         self._turn_at = now
@@ -93,7 +94,8 @@ class MultiRaftHost:
         """The followers that may need to send an acknowledgement to their leader."""
         self._timers: list[tuple[float, int]] = []
         self._sleeping: dict[int, float] = {}
-        """The time, per group, at which the leader must send the entries that it has delayed for spare followers."""
+        """For each group, the time at which the leader must send its delayed entries to the spare followers (those not
+        needed for a quorum)."""
         self._sleeps_until = inf
         """The earliest time in `_sleeping`."""
         self._phase = rng.random() * config.heartbeat_s
@@ -289,7 +291,7 @@ class MultiRaftHost:
             self._write_times.append((self._marked, now))
 
     def count_time(self, now: float) -> None:
-        """Advance the uptime by which leaders measure lease time. :meth:`step` does this too."""
+        """Advance the uptime, which is the clock that leaders use to time leases. :meth:`step` does this too."""
         self._turned += min(max(now - self._turn_at, 0.0), TURN_MAX_S)
         self._turn_at = max(now, self._turn_at)
 
@@ -442,7 +444,8 @@ class MultiRaftHost:
         self._led += change
 
     def next_beat(self, now: float, count: int = 1) -> float:
-        """Return the time of this node's `count`-th heartbeat after `now`, at least half a period in the future."""
+        """Return the time of this node's `count`-th heartbeat after `now`. The result is at least half a heartbeat
+        interval in the future."""
         period = self._config.heartbeat_s
         beat = ((now - self._phase) // period + count) * period + self._phase
         # Because of rounding, the result could be the heartbeat that is being sent right now. Skip that one.

@@ -47,8 +47,8 @@ class Applied(msgspec.Struct, frozen=True):
 
 
 class Proposal(msgspec.Struct, frozen=True):
-    """The log position of a proposed payload. The payload takes effect if and only if `index` is applied with
-    `term`."""
+    """The log position of a proposed payload. The payload takes effect if and only if the entry that is applied at
+    `index` has this `term`."""
 
     index: int
     term: int
@@ -112,7 +112,8 @@ class ReplicaConfig:
     snapshot_window_bytes: int = 1 << 20
     apply_budget_s: float = 0.002
     apply_bytes: int = 256 << 10
-    """The limit on entry bytes applied in one step. With a stopwatch, `apply_budget_s` limits the step as well."""
+    """The limit on the bytes of log entries that are applied in one step. If the host has a stopwatch, `apply_budget_s`
+    also limits the step's duration."""
 
     def validate(self) -> None:
         """Raise ValueError for the first invalid setting."""

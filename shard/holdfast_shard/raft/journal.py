@@ -1,4 +1,5 @@
-"""The journal: a write-ahead log with the terms, votes and entries of all groups on a node, so that they share a sync.
+"""The journal: a write-ahead log with the terms, votes and entries of all groups on a node, so that one disk sync
+covers them all.
 
 Every record that `sync` has confirmed is recovered, in order, after any crash, and recovery never returns a record that
 was not written. A damaged journal is rejected rather than repaired (see `recovery`). After a failed write or sync, the
@@ -45,7 +46,8 @@ SEGMENT_BYTES_MAX: Final = 1 << 30
 CARRY_STEP_BYTES: Final = 64 << 10
 CARRY_STEP_FACTOR: Final = 4
 CARRY_STEP_RECORDS: Final = 100
-"""The most records that one append reads from an old segment while live entries are being carried forward.
+"""The maximum number of records that one append reads from an old segment, while that segment's live entries are being
+copied to the end of the journal (carried forward).
 
 Each append also reads only about `CARRY_STEP_BYTES`, or `CARRY_STEP_FACTOR` times its own size if that is more. A step
 then takes well under a millisecond, but copying is still faster than the journal grows.
@@ -53,9 +55,10 @@ then takes well under a millisecond, but copying is still faster than the journa
 
 
 SEGMENTS_KEPT: Final = 4
-"""The journal size, in segments, up to which no entries are carried forward."""
+"""The number of segments that the journal may have before live entries are copied out of old segments."""
 GARBAGE_FACTOR: Final = 2
-"""The ratio of total to live bytes above which entries are carried forward. Copying thus at most doubles the writes."""
+"""The ratio of total to live bytes above which live entries are copied out of old segments. With this ratio, copying at
+most doubles the amount written."""
 
 
 def worth_carrying(total_bytes: int, groups: Mapping[int, GroupLog], segment_bytes: int) -> bool:
@@ -98,7 +101,7 @@ class Carrier:
         self._file.close()
 
     def step(self, bytes_max: int, records_max: int) -> list[StoredEntry]:
-        """Read the next part of the segment and return the entries to carry forward. Raise DiskError if it is
+        """Read the next part of the segment and return the live entries to copy. Raise DiskError if the segment is
         damaged."""
         entries = [e for e in self._read(bytes_max, records_max) if self._is_live(e.group, e.index, e.term)]
         if not self._found:
@@ -111,7 +114,7 @@ class Carrier:
         return [entry for entry in entries if self._newest.get((entry.group, entry.index)) == entry.offset]
 
     def _read(self, bytes_max: int, records_max: int) -> Iterator[StoredEntry]:
-        """Read records up to the given limits, but at least one, and yield those that are log entries."""
+        """Read as many records as the given limits allow, but at least one. Yield the records that are log entries."""
         block = self._file.read(self._offset, bytes_max)
         at = 0
         for count in range(records_max):
@@ -158,7 +161,8 @@ class Journal:
         self._disk = disk
         self._segment_bytes = segment_bytes
         self.torn: TornTail | None = recovery.torn
-        """The incomplete, never acknowledged data that `open` removed from the end of the journal, if any."""
+        """The torn tail that `open` removed from the end of the journal, if any. This data was incomplete and never
+        acknowledged."""
         self.appended = self.flushed = self.durable = recovery.last_number
         self.syncs = 0
         """The number of syncs since the journal was opened, not counting calls that had nothing to sync."""
@@ -245,8 +249,8 @@ class Journal:
         return number
 
     def append_start(self, group: int, index: int, term: int) -> int:
-        """Record that the log now starts after a snapshot at (index, term). Discard the log unless it has that
-        entry."""
+        """Record that the log now starts after a snapshot at (index, term). The existing log is discarded unless it
+        contains that entry."""
         log = self._groups.get(group) or GroupLog()
         kept = log.term_at(index) == term
         number = self._append(START, group, index, term, KEPT if kept else REPLACED)
@@ -394,7 +398,8 @@ class Journal:
         self._segment_start = self._position
 
     def _collect(self) -> None:
-        """Schedule the oldest segments without live entries for deletion, and start carrying entries forward if needed.
+        """Schedule the deletion of the oldest segments that have no live entries. If needed, also start copying the
+        live entries out of an old segment.
 
         A segment is deleted only after the records that made it obsolete are durable.
         """

@@ -15,7 +15,7 @@ from .messages import Append, Bundle, Message, SnapshotChunk, encode
 REPLACES: Final = ("_SyncObj__transport", "_SyncObj__onNodeConnected", "_SyncObj__connectedNodes")
 
 BUNDLE_BYTES: Final = 1 << 20
-"""The payload size of entries and snapshot chunks at which a new bundle is started."""
+"""Once a bundle of messages holds this many bytes of log entries and snapshot chunks, a new bundle is started."""
 
 CONNECTIONS_MAX: Final = 64
 """The limit on distinct connection numbers that a peer may use on one connection.

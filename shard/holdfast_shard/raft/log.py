@@ -122,7 +122,7 @@ class Log:
         return self._entries[at:] if count is None else self._entries[at : at + count]
 
     def first_of_term(self, index: int, floor: int) -> int:
-        """Return the first index that has the same term as the entry at `index`, but no index below `floor`."""
+        """Return the first index that has the same term as the entry at `index`. The result is never below `floor`."""
         first = self._entries[0][1]
         term = self._entries[index - first][2]
         while index > floor and index > first and self._entries[index - 1 - first][2] == term:
@@ -162,7 +162,8 @@ class Log:
         del self._writes[:count]
 
     def tail_start(self, index: int, tail_bytes: int) -> int:
-        """Return the lowest index such that the entries from there to just before `index` fit in `tail_bytes`."""
+        """Return the index at which the retained tail of the log starts. The tail is the longest run of entries that
+        ends just before `index` and fits in `tail_bytes`."""
         first = self._entries[0][1]
         kept = 0
         while index > first:
@@ -275,7 +276,8 @@ class Durability:
         return self._matched if term == self._matched_term else 0
 
     def claim(self, term: int) -> int:
-        """Return the highest index that may be acknowledged in `term`: it must be matched in that term and durable."""
+        """Return the highest index that may be acknowledged in `term`. The log up to that index must be durable and
+        known to match the log of that term's leader."""
         return min(self.matched(term), self.index)
 
     def installed(self, index: int) -> None:
@@ -290,7 +292,8 @@ class Durability:
         return min(index, self.index)
 
     def appliable(self, commit: int) -> int:
-        """Return the highest index that may be applied: it must be committed and durable on this replica.
+        """Return the highest index that may be applied. The entry there must be both committed and durable on this
+        replica.
 
         In a group with a single member, this is the only check that makes results wait for the sync.
         """

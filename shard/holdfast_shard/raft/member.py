@@ -43,7 +43,8 @@ class Member:
         self.members: Final = tuple(sorted(members))
         self.peers: Final = tuple(number for number in self.members if number != me)
         self.ack_due = False
-        """Whether the leader is waiting for an acknowledgement. Its index is determined only when it is sent."""
+        """Whether the leader is waiting for an acknowledgement. The index to acknowledge is determined only when the
+        acknowledgement is sent."""
         self.refused = 0
         """The number of messages that violated the protocol, such as unknown entry types or conflicts with committed
         entries."""
@@ -64,7 +65,8 @@ class Member:
 
         A replica that replaces a lost disk starts empty. It may not vote until it has an entry that was committed in
         its current leader's term, because only then does it have all earlier committed entries. If it voted earlier, it
-        could elect a member that lacks an entry that only the lost disk and one other member had.
+        could help elect a member that lacks a committed entry, if that entry was stored only on the lost disk and on
+        one other member.
         """
         if self._fresh and self.leader not in (None, self.me) and self.log.term_at(self.commit_index) == self.term:
             self._fresh = False

@@ -101,7 +101,7 @@ class Beat(msgspec.Struct, array_like=True, gc=False, forbid_unknown_fields=True
 
 
 class BeatReply(msgspec.Struct, array_like=True, gc=False, forbid_unknown_fields=True, tag=14):
-    """A heartbeat response with (group, term, durable match index) for each group in which the sender follows."""
+    """A heartbeat response with (group, term, durable match index) for each group in which the sender is a follower."""
 
     follows: list[tuple[Count, Count, Count]]
 

@@ -1,9 +1,9 @@
 """Journal recovery: return all acknowledged records in order, or raise an error.
 
 After a crash, any subset of the sectors written since the last sync may be on disk. Every record stores the highest
-write number that was known to be synced when it was written, which distinguishes two kinds of invalid record. If no
-later record shows that it was synced, it is a torn write and is removed with everything after it. Otherwise the journal
-is damaged.
+write number that was known to be synced when it was written. This distinguishes two kinds of invalid record. If no
+later record shows that the invalid record was synced, it is a torn write and is removed with everything after it.
+Otherwise the journal is damaged.
 """
 
 from __future__ import annotations
@@ -66,7 +66,8 @@ class RecoveredGroup:
     entries: list[tuple[int, int, bytes]] = field(default_factory=list)
     """The log entries as (index, term, payload), with consecutive indices."""
     released: int = 0
-    """The index up to which the log was compacted. The replica must not start without a snapshot that covers it."""
+    """The index up to which the log was compacted. The replica must not start without a snapshot that covers this
+    index."""
 
 
 @dataclass(slots=True)
@@ -104,7 +105,8 @@ class _Replay:
             self.carried[index] = kept
 
     def finish(self) -> int | None:
-        """Drop the released entries and prepend the carried ones. Return the first missing index, if there is one."""
+        """Drop the entries that a snapshot covers, and prepend the entries that were copied forward from older
+        segments. Return the first missing index, if there is one."""
         log = self.log
         first = self.entries[0][0] if self.entries else log.last + 1
         if first <= log.released:
@@ -129,7 +131,8 @@ class Recovery:
         self.last_number = 0
         """The write number of the last valid record."""
         self._unproved: deque[tuple[int, int, int]] = deque()
-        """The (write number, segment, offset) of each record that no later record proves to have been synced."""
+        """The (write number, segment, offset) of each record that may not have been synced, because no later record
+        proves that it was."""
         self.last_segment = 0
         """The number of the last segment, or 0 if the journal is empty."""
         self.segment_sizes: dict[int, int] = {}

@@ -114,7 +114,8 @@ class Replica(Member):
         self._config = config
         self._now = now
         self._leadership: tuple[int, float | None] | None = None
-        """The index of this term's first entry and the host's uptime at the start of the term. None unless leading."""
+        """While this replica is the leader: the index of the term's first entry, and the host's uptime at the start of
+        the term. Otherwise None."""
         self.ready = False
         """Whether this replica is the leader and has applied all entries from earlier terms."""
         self.compaction = Compaction(self, machine, journal, store, config, stopwatch)
@@ -233,7 +234,8 @@ class Replica(Member):
             self._host.wake(self.group)
 
     def _changes_nothing(self, peer: int) -> bool:
-        """Return whether the acknowledgement just processed leaves no work. That is true for about half of them."""
+        """Return whether the acknowledgement just processed requires no further work. That is true of about half of all
+        acknowledgements."""
         return not self._count_due and self.elections.handover is None and self.replication.complete(peer)
 
     def is_of_the_past(self, message: GroupMessage) -> bool:

@@ -38,7 +38,8 @@ PROBE_BYTES: Final = 64 << 10
 
 class Sending(enum.Enum):
     PROBE = 0
-    """The leader sends one append at a time until it finds the index at which the follower's log matches."""
+    """The probing state, in which the leader sends one append at a time until it finds the index at which the
+    follower's log matches."""
     STREAM = 1
     SNAPSHOT = 2
 
@@ -61,9 +62,11 @@ class Progress:
         self.state = Sending.PROBE
         self.probing = False
         self.spare = False
-        """Whether a majority already had the entry that this follower acknowledged last."""
+        """Whether this follower is spare, that is, not needed for the quorum. This is the case if a majority already
+        had the entry that it last acknowledged."""
         self.rests_until = 0.0
-        """The earliest time at which entries are sent again while this follower is spare."""
+        """The earliest time at which the leader sends this follower more entries, while the follower is not needed for
+        the quorum."""
         self.in_flight: deque[tuple[int, int]] = deque()
         self.in_flight_bytes = 0
 
@@ -225,7 +228,7 @@ class Replication:
         self.count(peer, progress, now)
 
     def _majority_has(self, index: int) -> bool:
-        """Return whether the leader and the followers that are not spare form a majority that has `index`.
+        """Return whether a majority has `index`, counting only the leader and the followers that are not spare.
 
         Spare followers are excluded so that the remaining followers always form a majority with the leader.
         """
@@ -260,12 +263,14 @@ class Replication:
             replica.count_soon()
 
     def _majority_index(self) -> int:
-        """Return the highest index that a majority has. The Raft core is ticked only if it exceeds the commit index."""
+        """Return the highest index that a majority has. The Raft core is ticked only if that index exceeds the commit
+        index."""
         counted = sorted([progress.counted for progress in self.progress.values()])
         return counted[-(len(self._replica.members) // 2)]
 
     def durable_grew(self, now: float) -> None:
-        """Recount the acknowledgements that were capped at the leader's durable index, now that it has advanced."""
+        """Recount the followers' acknowledgements after the leader's durable index has advanced, because they were
+        capped at that index."""
         for peer, progress in self.progress.items():
             if progress.match > progress.counted:
                 self.count(peer, progress, now)
@@ -319,7 +324,8 @@ class Follower:
         self._take(peer, message, previous, now)
 
     def _skip_committed(self, message: Append) -> tuple[int, int] | None:
-        """Return the (index, term) of the log's anchor if `previous_index` was compacted here, otherwise None.
+        """If this replica has compacted `previous_index` away, return the (index, term) of the oldest entry that its
+        log retains (the anchor). Otherwise return None.
 
         The leader's log contains every committed entry, so the comparison can safely start at the anchor.
         """

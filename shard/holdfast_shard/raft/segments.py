@@ -32,12 +32,14 @@ _KINDS: Final = frozenset({SEGMENT, ENTRY, TRUNCATE, VOTE, START, RELEASE, CARRI
 _NUMBERS_MAX: Final = 1 << 24
 """An upper bound on the number of records that are written between two syncs."""
 _WORK_FACTOR: Final = 16
-"""The limit on checksum work when a damaged segment is searched for records, as a multiple of the segment's size."""
+"""The limit on the bytes that are checksummed while searching a damaged segment for valid records, as a multiple of the
+segment's size."""
 UNTOLD: Final = 1 << 63
 """The result of `highest_mark` when the search was abandoned. It is higher than any real write number."""
 
 KEPT: Final = b"\x01"
-"""The payload of a START record if the log contained the snapshot's last entry, so that later entries are kept."""
+"""The payload of a START record when the log already contained the snapshot's last entry. It means that the entries
+after that one are kept."""
 REPLACED: Final = b"\x00"
 
 _VERSION: Final = 1
@@ -201,7 +203,7 @@ class GroupLog:
         """The last index of the log, or 0 before the first ENTRY or START record."""
         self.runs: list[Run] = []
         self._open: Run | None = None
-        """The run that the next entry may extend."""
+        """The run of consecutive entries that the next appended entry may extend."""
 
     def append(self, index: int, term: int, segment: int, size_bytes: int) -> None:
         run = self._open
