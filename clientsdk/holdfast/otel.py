@@ -44,7 +44,7 @@ BOUNDS_S: Final = (0.0001, 0.00025, 0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0
                    60, 300, 3600)  # fmt: skip
 SLOW_NS: Final = 100_000_000
 NOTABLE_FACTOR: Final = 10
-"""Calls that fail, or take at least ``SLOW_NS``, get spans from a budget this many times ``children_per_second``."""
+"""Slow calls (at least ``SLOW_NS``) and failed calls get a span budget of this many times ``children_per_second``."""
 PENDING_MAX: Final = 10_000
 """The maximum number of spans and records that wait for a thread's next call. Beyond it, the oldest are dropped."""
 
@@ -52,7 +52,10 @@ _NO_SPAN: Final = trace.set_span_in_context(trace.INVALID_SPAN, Context())
 _SPAN: Final = next(iter(_NO_SPAN))
 """The key of the current span in a context. Looking it up directly is far cheaper than ``get_current_span``."""
 _reporting: Final[set[int]] = set()
-"""The threads that are inside a provider. A signal handler that re-entered one would deadlock on its own thread."""
+"""The threads that are currently inside an OpenTelemetry provider.
+
+A signal handler that re-entered the provider on such a thread would deadlock.
+"""
 
 
 @dataclass(frozen=True, kw_only=True)

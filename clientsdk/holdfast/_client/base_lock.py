@@ -61,8 +61,9 @@ class LockLink(Protocol):
 class BaseLock(Shared[Taker]):
     """The base class of all lock objects.
 
-    Public properties describe the caller's own place (see :meth:`_mine`). Steps act on the object itself and never
-    check the current task or thread, because another thread may run them.
+    When tasks or threads share a lock object, each acquires through its own copy, called its *place* (see
+    :meth:`_mine`). Public properties describe the caller's place. The step coroutines act on the object itself and
+    never check the current task or thread, because another thread may run them.
     """
 
     __slots__ = (
@@ -92,11 +93,12 @@ class BaseLock(Shared[Taker]):
         """The ``lost`` signal or event of the subclass, created on first use."""
         self._callbacks: list[LostCallback] | None = None
         self._released_by_id: Waiter | None = None
-        """The waiter of a release by LockID through this client. It is kept until the object's own release."""
+        """The waiter for a release by LockID that went through this client. It is kept until this object is released
+        too."""
         self._is_named = False
         """Whether the program has read the LockID, in which case another process may release the lock."""
         self._granted_ms: float | None = None
-        """The time of the grant, if telemetry times this hold."""
+        """The time at which the lock was granted, if telemetry is measuring how long it is held."""
 
     def __del__(self) -> None:
         hold = getattr(self, "_hold", None)
@@ -111,13 +113,13 @@ class BaseLock(Shared[Taker]):
     # Provided by the subclasses for asyncio and threads.
 
     def _release_when_orphaned(self) -> None:
-        """Release the lock when its task or thread ends. The program dropped the object but may still rely on the
-        lock."""
+        """Release the lock when its task or thread ends. The program has dropped the lock object but may still rely on
+        it."""
         raise NotImplementedError
 
     def _expire_unseen(self) -> None:
-        """Arrange for the client to notice the lease's expiry, which the program cannot check after dropping the
-        object."""
+        """Make the client notice when the lease expires. The program has dropped the lock object and cannot check
+        it."""
 
     def _mine(self) -> Self:
         """Return the lock object (the place) through which the calling task or thread has acquired."""
@@ -134,13 +136,12 @@ class BaseLock(Shared[Taker]):
         """Prepare ``_lost`` for the next grant. Called only if it exists."""
 
     def _stop_block(self) -> None:
-        """Interrupt the block that runs under the lost lock. Only the asyncio subclass can do this."""
+        """Interrupt the ``with`` block that is running under the lost lock. Only the asyncio subclass can do this."""
 
     # Sharing.
 
     def _copy(self) -> Self:
-        """Return an unused lock with the same arguments. The copy of a stealing lock queues normally instead of
-        stealing."""
+        """Return an unused lock object with the same arguments, except that it queues normally instead of stealing."""
         hold = self._hold
         options = without_steal(hold.options)
         return type(self)(self._link, hold.name, hold.ttl_ms, self._wait_ms, options, hold.session, hold.renews)
@@ -161,13 +162,13 @@ class BaseLock(Shared[Taker]):
         """Raise if :meth:`_mine` returned this object only because it could not tell which grant the caller means."""
 
     def _reset(self) -> None:
-        """Forget all takers and grants. The caller replaces the hold."""
+        """Forget all grants and the tasks or threads that acquired them. The caller must replace the hold."""
         self._taker = self._others = self._lost = self._released_by_id = None
         self.handed_out = self.in_block = self._is_named = self._awaits_release = False
 
     @property
     def _is_active(self) -> bool:
-        """Whether this object itself has a request, a grant or an unreleased loss."""
+        """Whether this object itself is acquiring the lock, holds it, or has lost it without releasing it yet."""
         return self._hold.state is not IDLE
 
     @property
@@ -489,7 +490,7 @@ class BaseLock(Shared[Taker]):
         self._stop_block()
 
     def hold_released(self) -> None:
-        """Handle that the client has released the lock, or handed it over, because the program is exiting.
+        """Handle the client's release or handover of the lock at program exit.
 
         :meta private:
         """

@@ -46,10 +46,12 @@ _Task = asyncio.Task[Any]
 
 _OURS: Final = str(Path(__file__).parents[1])
 _release_waiter: Final = getattr(asyncio.tasks, "_release_waiter", None)
-"""The callback by which ``wait_for`` of Python 3.11 learns that its helper task has ended. Later versions use no
-task."""
+"""The callback through which Python 3.11's ``wait_for`` learns that its helper task has ended.
+
+Later versions of Python use no helper task.
+"""
 _own_places: Final[ContextVar[tuple[weakref.ref[Any], ...]]] = ContextVar("holdfast places", default=())
-"""The places through which the current task, or a task that created it, has acquired shared lock objects."""
+"""The per-task copies of shared lock objects through which the current task, or one of its ancestors, has acquired."""
 _OWN_PLACES_MAX: Final = 16
 
 
@@ -87,7 +89,8 @@ class Lock(BaseLock[_Task]):
         self._task: asyncio.Task[object] | None = None
         """The task to cancel on a loss. It is set inside ``async with``."""
         self._generator = 0
-        """The id of the frame that has entered the block, if it is an asynchronous generator's."""
+        """The id of the frame that entered the ``async with`` block, if that frame belongs to an asynchronous
+        generator."""
         self._behind: _Task | None = None
         """The task that continues with the lock after the task that acquired or entered it has ended."""
         self._cancelled = False
@@ -111,7 +114,8 @@ class Lock(BaseLock[_Task]):
             warnings.warn(text, ResourceWarning, stacklevel=2)
 
     def _follow_restart(self) -> None:
-        """Reset the lock if the test kit has restarted the client, unless a block has yet to learn of its loss."""
+        """Reset the lock if the test kit has restarted the client, unless a running block has yet to see that it was
+        lost."""
         link, old = self._link.latest(), self._hold
         blocks = [place._task for place in self._places if place._task is not None and not place._task.done()]
         if link is self._link or any(not task.get_loop().is_closed() for task in blocks):
@@ -138,8 +142,10 @@ class Lock(BaseLock[_Task]):
         return super()._is_orphaned and (self._behind is None or self._behind.done())
 
     def _bequeath(self, place: Self) -> None:
-        """Make ``place`` visible to tasks that the calling task creates, as ``asyncio.shield(lock.release())``
-        needs."""
+        """Let the tasks that the calling task creates see its grant in ``place``.
+
+        ``asyncio.shield(lock.release())`` needs this, because it runs the release in a new task.
+        """
         kept = (known for known in _own_places.get() if (other := known()) is not None and other._is_used)
         _own_places.set((weakref.ref(place), *islice(kept, _OWN_PLACES_MAX - 1)))
 
@@ -398,7 +404,8 @@ class Lock(BaseLock[_Task]):
         raise lost from exc
 
     def _entered_by(self, task: _Task | None, frame: FrameType) -> Self:
-        """Return the place whose block ``task`` leaves in ``frame``. Another task may have entered it."""
+        """Return the lock object whose block ``task`` is leaving in ``frame``. Another task may have entered that
+        block."""
         entered = [place for place in self._places if place._task is not None]
         found = (
             [place for place in entered if place._generator == id(frame)]
@@ -438,7 +445,8 @@ class Lock(BaseLock[_Task]):
 
     @property
     def _body(self) -> _Task | None:
-        """The task that runs the block. If the task that entered it has ended, this is the task that awaited it."""
+        """The task that runs the ``async with`` body. If the entering task has ended, this is the task that awaited
+        it."""
         return self._behind if self._task is not None and self._task.done() else self._task
 
     def _cancel_body(self, task: _Task) -> None:

@@ -1,6 +1,7 @@
-"""The negative cache, which remembers names that are not held (``docs/internals/locks.md``).
+"""The negative cache, which remembers locks that are not held (``docs/internals/locks.md``).
 
-Each entry is a short shared hold, so the service notifies this client before it grants the name to another.
+Each cache entry is a short shared hold, so the service notifies this client before it grants the lock to another
+client.
 """
 
 from __future__ import annotations
@@ -19,7 +20,8 @@ CACHED_MAX: Final = 10_000
 
 
 class NegativeCache:
-    """The names that this client knows to be free. An entry never hides an acquire that has completed."""
+    """The locks that this client knows to be free. The cache never shows a lock as free once an acquire has
+    completed."""
 
     def __init__(self, core: ClientCore) -> None:
         self._core = core
@@ -61,7 +63,7 @@ class NegativeCache:
 
 
 class _Entry:
-    """One cached name. The entry acts as the waiter for its hold's acquire, and then as the hold's listener."""
+    """The cache entry for one lock. It receives the result of its hold's acquire, and then the hold's notifications."""
 
     def __init__(self, cache: NegativeCache, core: ClientCore, name: str, waiter: Waiter) -> None:
         self._cache = cache
@@ -87,7 +89,8 @@ class _Entry:
                 fail(waiter, exception)
 
     def hold_lost(self, reason: Reason, text: str) -> None:
-        """Drop the entry. Unless it has expired, release it at once, because another client is waiting for the name."""
+        """Drop the cache entry. Unless it has expired, release its hold at once, because another client wants the
+        lock."""
         self._cache.forget(self)
         if reason != Reason.EXPIRED:
             self.hold.release(None)

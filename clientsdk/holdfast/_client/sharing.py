@@ -22,9 +22,9 @@ class Shared(Generic[Taker]):
     _others: dict[Taker, Self] | None
     """The lock objects of the other tasks or threads, oldest first."""
     _awaits_release: bool
-    """Whether the grant was ended from outside, and its task or thread has yet to release it or leave its block."""
+    """Whether the grant was ended from outside, but its task or thread has not yet called release or left its block."""
     handed_out: bool
-    """Whether the lock was acquired on behalf of the first task or thread that enters it, as by ``try_lock``.
+    """Whether the lock is already acquired, as by ``try_lock``, and belongs to the first task or thread that enters it.
 
     :meta private:
     """
@@ -40,7 +40,7 @@ class Shared(Generic[Taker]):
         raise NotImplementedError
 
     def _is_of(self, taker: Taker | None) -> bool:
-        """Return whether ``taker`` uses this object itself."""
+        """Return whether the task or thread ``taker`` acquires through this very object, rather than through a copy."""
         return self._taker is taker
 
     @property
@@ -49,7 +49,7 @@ class Shared(Generic[Taker]):
         return self._taker is None or self._has_ended(self._taker)
 
     def _inherited(self) -> list[Self]:
-        """Return the places that the calling task has inherited from the tasks that created it, newest first."""
+        """Return the lock objects that the calling task has inherited from the tasks that created it, newest first."""
         return []
 
     def _another(self) -> Self:
@@ -58,7 +58,8 @@ class Shared(Generic[Taker]):
 
     @property
     def idle(self) -> bool:
-        """Whether this object itself has no pending request, no grant and no unreleased loss."""
+        """Whether this object itself is unused: it is not acquiring, not held, and has no lost grant left to
+        release."""
         raise NotImplementedError
 
     @property
@@ -80,9 +81,9 @@ class Shared(Generic[Taker]):
 
     @property
     def _is_used(self) -> bool:
-        """Whether this place is reserved for its taker.
+        """Whether this lock object is reserved for its task or thread.
 
-        A lost grant still counts, so that the taker's late release cannot end the grant of another taker.
+        A lost grant still counts, so that a late release cannot end the grant of another task or thread.
         """
         if self.in_block:
             return True
@@ -92,7 +93,7 @@ class Shared(Generic[Taker]):
 
     @property
     def _has_grant(self) -> bool:
-        """Whether this object itself has a grant that its taker has not released. The grant may have ended."""
+        """Whether this object itself has a grant that its task or thread has not released. The grant may have ended."""
         return self._is_granted or (self._awaits_release and not self._is_orphaned)
 
     @property
@@ -104,11 +105,12 @@ class Shared(Generic[Taker]):
 
     @property
     def _places(self) -> tuple[Self, ...]:
-        """This object and the other places, oldest first."""
+        """This lock object and its copies for other tasks or threads, oldest first."""
         return (self, *(self._others or {}).values())
 
     def _of(self, taker: Taker | None) -> Self:
-        """Return the place of ``taker``. For a caller without one, prefer a place that has a grant."""
+        """Return the lock object that the task or thread ``taker`` uses. If it has none, prefer one that has a
+        grant."""
         others = self._others
         if not others:
             return self
@@ -125,7 +127,7 @@ class Shared(Generic[Taker]):
         return places[1] if self.idle else self
 
     def _place(self, taker: Taker | None) -> Self:
-        """Return the place through which ``taker`` acquires."""
+        """Return the lock object through which the task or thread ``taker`` acquires."""
         others = self._others
         if others and taker is not None and taker in others:
             return others[taker]
@@ -142,8 +144,10 @@ class Shared(Generic[Taker]):
         return place
 
     def _entrance(self, taker: Taker) -> Self:
-        """Return the place for the block of ``taker``: its own, a held one that has no owner, or one to acquire
-        through."""
+        """Return the lock object to use for a ``with`` block of the task or thread ``taker``.
+
+        That is its own object, a held one that has no owner, or one through which it can acquire.
+        """
         others = self._others or {}
         for place in self._places:
             if place._is_of(taker) and place._is_used:
@@ -159,6 +163,6 @@ class Shared(Generic[Taker]):
         return self._place(taker)
 
     def _tidy(self) -> None:
-        """Forget the places that are no longer used."""
+        """Forget the copies of this lock object that no task or thread uses any more."""
         if self._others:
             self._others = {taker: other for taker, other in self._others.items() if other._is_used} or None

@@ -656,7 +656,7 @@ class Client:
                 a name becomes free, it is yielded once more.
 
         Returns:
-            An blocking iterator of :class:`~holdfast.LockInfo` objects.
+            A blocking iterator of :class:`~holdfast.LockInfo` objects.
 
         Raises:
             InvalidArgument: If an argument is invalid. An invalid name raises the subclass ``InvalidName``.

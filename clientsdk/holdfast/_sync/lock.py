@@ -42,9 +42,10 @@ class Lock(BaseLock[threading.Thread]):
     _link: ThreadLink
     _lost: threading.Event | None
     _block: Block | None = None
-    """The ``with`` statement that has entered this place, until its ``__exit__`` has begun."""
+    """The ``with`` statement that has entered this lock object. It is cleared when ``__exit__`` begins."""
     _ends_when_dropped = False
-    """Whether an ``ExitStack`` or another context manager has entered this place, and keeps it until its own end."""
+    """Whether the lock was entered by an ``ExitStack`` or another context manager, which keeps it until its own
+    exit."""
     _grants = 0
     """The number of times that the lock was acquired through this object."""
     _is_given_up = False
@@ -63,7 +64,8 @@ class Lock(BaseLock[threading.Thread]):
         self._asks = False
         """Whether a thread is about to acquire through this object, or is acquiring."""
         self._sharing = threading.RLock()
-        """The mutex for choosing a place. It is reentrant because a signal handler may use the lock meanwhile."""
+        """The mutex for choosing each thread's lock object. It is reentrant because a signal handler may use the lock
+        too."""
         if max_hold_ms:
             self._hold.limit_silence(max_hold_ms)
         return self
@@ -78,7 +80,8 @@ class Lock(BaseLock[threading.Thread]):
     # Changing the link: after a fork, after a restart of the client, and when an agent comes or goes.
 
     def _follow_link(self) -> None:
-        """Move to the current link. Grants stay on their link until they are released, except in a forked child."""
+        """Switch to the current transport. A held lock stays on its old one until it is released, except in a forked
+        child."""
         if self._link is self._process.link or self._remaining():
             return
         is_forked = self._pid != os.getpid()
@@ -96,7 +99,8 @@ class Lock(BaseLock[threading.Thread]):
 
     @property
     def _is_left_over(self) -> bool:
-        """Whether the test kit has restarted the client, and no block or other thread has yet to learn of its loss."""
+        """Whether the test kit has restarted the client, and every block and thread has already seen the lock's
+        loss."""
         if self._restarts == self._process.restarts:
             return False
         me = threading.current_thread()
@@ -346,7 +350,8 @@ class Lock(BaseLock[threading.Thread]):
             self._tidy()
 
     def _is_reused_since(self, before: tuple[threading.Thread | None, int] | None) -> bool:
-        """Return whether a call is acquiring through this place, or has done so since the state ``before`` was read."""
+        """Return whether a call is acquiring through this object, or has done so since the state ``before`` was
+        read."""
         return self._asks or before not in (None, (self._taker, self._grants))
 
     def renew(self) -> None:
@@ -478,7 +483,8 @@ class Lock(BaseLock[threading.Thread]):
             raise lost
 
     def _entered_by(self, frame: FrameType) -> Self:
-        """Return the place whose block ``frame`` leaves. A generator may have entered it in another thread."""
+        """Return the lock object whose block ``frame`` is leaving. A generator may have entered the block in another
+        thread."""
         mine = self._mine()
         if self._others and (mine._block is None or mine._block.frame_id != id(frame)):
             with self._sharing:
@@ -488,8 +494,7 @@ class Lock(BaseLock[threading.Thread]):
         return mine
 
     def _end_interrupted_block(self) -> None:
-        """Release the grant of this place without waiting, because its block has ended without completing
-        :meth:`leave`."""
+        """Release this object's grant without waiting, because its block has ended without completing :meth:`leave`."""
         try:
             if self._pid == os.getpid():  # else the grant is the parent's
                 self._take_back(self)

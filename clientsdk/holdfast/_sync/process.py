@@ -35,7 +35,7 @@ T = TypeVar("T")
 
 _all: weakref.WeakSet[ProcessClient] = weakref.WeakSet()
 _beginning = threading.RLock()
-"""The mutex for creating a link. Two threads of a forked child may make their first calls at the same time."""
+"""The mutex for creating the transport. Two threads of a forked child may make their first calls at the same time."""
 
 
 class ThreadCore(Backend, Protocol):
@@ -91,7 +91,8 @@ class ProcessClient:
 
     @property
     def link(self) -> ThreadLink:
-        """The link of this process. Locks and sessions of earlier links belong to the parent process, or were lost."""
+        """The transport of this process. Locks and sessions of earlier transports belong to the parent process or were
+        lost."""
         found = self._link
         if found is None or found.is_broken:
             with _beginning:
@@ -154,7 +155,7 @@ class ProcessClient:
             link.surely(lambda: BlockingCall(client.close()).go_on())
 
     def _own_link(self) -> ThreadLink | None:
-        """Return the link that this object has created in this process, and has to close."""
+        """Return the transport that this object created in this process and is responsible for closing."""
         return self._link
 
     def get_cached(self, name: str) -> LockInfo:
@@ -175,7 +176,7 @@ class ProcessClient:
     # Clean-up of clients and locks that the program has dropped.
 
     def __del__(self) -> None:
-        """Disconnect. Locks, sessions and iterators refer to this object, so the program has none of them left."""
+        """Disconnect. Locks, sessions and iterators all refer to this object, so none of them can still exist."""
         link = self._own_link()
         if link is None or link.core.closing or link.core.closed or not link.says_farewell or sys.is_finalizing():
             return
@@ -192,8 +193,7 @@ class ProcessClient:
             link.run(link.close())
 
     def look_after(self, link: ThreadLink, lock: BaseLock[Any], taker: threading.Thread | None) -> None:
-        """Release a dropped lock object when ``taker`` has ended. Until then, that thread may still rely on the
-        lock."""
+        """Release a lock whose object was dropped, once the thread ``taker`` has ended and can no longer rely on it."""
         if link is self._link:
             link.soon(partial(self._look_after, link, lock, taker))
 
@@ -207,7 +207,7 @@ class ProcessClient:
             link.call_back(_warn_of_lost_object, lock._hold.name)
 
     def notice_expiry(self, link: ThreadLink, hold: BackendHold) -> None:
-        """End ``hold`` at its deadline, so that it cannot keep an unclosed client open. Only an agent's link needs
+        """End ``hold`` at its deadline, so that it cannot keep an unclosed client open. Only the agent transport needs
         this."""
 
     def farewell(self) -> None:

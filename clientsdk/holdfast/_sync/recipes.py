@@ -226,7 +226,7 @@ class Election:
         slow reader gets only the latest state.
 
         Returns:
-            An blocking iterator that yields a :class:`~holdfast.Leader`, or ``None`` while there is no leader.
+            A blocking iterator that yields a :class:`~holdfast.Leader`, or ``None`` while there is no leader.
 
         Raises:
             ClientClosed: If the client is closed, either now or during the iteration.

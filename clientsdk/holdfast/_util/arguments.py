@@ -31,7 +31,7 @@ Seconds = float | timedelta
 
 EVERY_S_MIN: Final = 0.1
 EVERY_S_MAX: Final = 366 * 24 * 3600
-"""The shortest and longest window of ``once``."""
+"""The longest window of ``once``. ``EVERY_S_MIN`` is the shortest."""
 
 _TTL_S_MIN: Final = TTL_MS_MIN / 1000
 _TTL_S_MAX: Final = TTL_MS_MAX / 1000

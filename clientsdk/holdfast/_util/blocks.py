@@ -34,7 +34,7 @@ _WITH: Final = frozenset(opmap[name] for name in ("BEFORE_WITH", "LOAD_SPECIAL")
 """The opcodes with which a ``with`` statement looks up ``__exit__``, before and since Python 3.14."""
 
 _thread: Final = threading.local()
-"""Thread-local state. Its ``block`` attribute belongs to the statement that is about to call ``__enter__``."""
+"""Thread-local state. Its ``block`` attribute is for the ``with`` statement that is about to call ``__enter__``."""
 
 
 class Block(weakref.ref["partial[object]"]):

@@ -17,7 +17,8 @@ from holdfast.protocol.limits import TRACE_BURST_S
 
 NEVER: Final = 0
 IF_NOTABLE: Final = 1
-"""The parent span is sampled but the rate limit is exceeded, so the call gets a span only if it is notable."""
+"""The call gets a span only if it is slow or fails, because its parent span is sampled but the rate limit is
+exceeded."""
 ALWAYS: Final = 2
 """The call gets a span."""
 SKIPS_MAX: Final = 64
@@ -33,8 +34,10 @@ _random: Final[Callable[[], float]] = Random().random  # noqa: S311 - not a secr
 
 
 class Sample:
-    """Selects about ``rate`` events per second at random. Taking the first ones would favour slow calls after a
-    stall."""
+    """Selects about ``rate`` events per second at random.
+
+    Simply taking the first events of each second would favour the slow calls that complete after a stall.
+    """
 
     def __init__(self, rate: float) -> None:
         self._rate = rate
@@ -44,7 +47,7 @@ class Sample:
         """The rate of events per second in the interval before ``_began_s``."""
         self._passed = 0
         self._stride = 1
-        """Only one in this many events is considered, and it counts for all of them."""
+        """The sampling stride: only one in this many events is considered, and that event stands for all of them."""
 
     def picks(self) -> bool:
         self._passed += 1

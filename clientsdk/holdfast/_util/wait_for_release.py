@@ -1,4 +1,4 @@
-"""After a release by LockID, waits briefly for the holder to release the lock too, which makes the name free."""
+"""After a release by LockID, waits briefly for the holder to confirm it, at which point the lock becomes free."""
 
 from __future__ import annotations
 

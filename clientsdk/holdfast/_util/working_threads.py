@@ -57,6 +57,9 @@ def _is_pool_loop(frame: FrameType) -> bool:
 
 
 def _pool_queues() -> dict[threading.Thread, Any]:
-    """Return the job queue of each live pool worker. Without this private table, all workers count as working."""
+    """Return the job queue of each live thread pool worker.
+
+    This reads a private table of the standard library. If the table is missing, all workers count as working.
+    """
     queues = getattr(sys.modules.get("concurrent.futures.thread"), "_threads_queues", {})
     return {thread: queues[thread] for thread in threading.enumerate() if thread in queues}

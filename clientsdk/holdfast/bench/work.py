@@ -21,7 +21,7 @@ class Work(msgspec.Struct, frozen=True):
     """
 
     operations_per_entry: float | None
-    """The average number of operations committed in one log entry, or ``None`` if there were no entries."""
+    """The average number of operations committed in one Raft log entry, or ``None`` if there were no entries."""
     syncs: float
     """The number of disk syncs on the nodes."""
     messages: float
@@ -40,7 +40,7 @@ class Counts(msgspec.Struct, frozen=True):
     servers: list[int]
     """The servers' process ids. A changed id means a restart, which resets the counters."""
     entries: int
-    """The number of entries that the lock groups have committed."""
+    """The number of Raft log entries that the lock groups have committed."""
     syncs: int
     messages: int
     moved: processes.Moved | None

@@ -166,7 +166,8 @@ class Job:
         return [process.pid for process in self._find() if not process.zombie]
 
     def notify(self, number: int, informed: int | None = None) -> None:
-        """Signal the job's processes in the command's process group, unless that group is ``informed``."""
+        """Signal the job's processes in the command's process group, unless that group already got the signal
+        (``informed``)."""
         table = read_processes()
         members = _without_nested_jobs(self._find(table))
         groups = {process.group for process in members if process.pid == self._pid} - {informed}

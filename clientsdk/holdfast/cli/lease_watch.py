@@ -23,7 +23,10 @@ MARGIN_OF_TTL_MAX = 0.5
 """The largest margin as a fraction of the TTL, so that a command gets at least half of a short lease."""
 KILL_AT = 0.5
 GUARDIAN_AT = 0.25
-"""The fractions of the margin that remain when this process (``KILL_AT``) or the guardian kills the command."""
+"""The fraction of the margin that remains when the guardian kills the command.
+
+``KILL_AT`` is the fraction that remains when this process kills it.
+"""
 
 
 def margin_s(ttl_s: float) -> float:

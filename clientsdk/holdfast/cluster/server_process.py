@@ -17,8 +17,10 @@ from .guardian_client import Guardian
 
 LOG_TAIL_LINES = 12
 OTHERS_SETTINGS = ("HOLDFAST_NODE_", "HOLDFAST_ROUTER_")
-"""The prefixes of variables that are not passed to local servers. They configure a real cluster, and local nodes cannot
-share one address or directory."""
+"""The prefixes of the environment variables that are not passed to local servers.
+
+These variables configure a real cluster, and would give all local nodes the same address or directory.
+"""
 
 
 class ServerFailed(Exception):
@@ -66,7 +68,7 @@ class ServerProcess:
         return self.exit_code() is None and self._process is not None
 
     def exit_code(self) -> int | None:
-        """Return the exit code, minus the signal number if the process was killed, or None if it has not exited."""
+        """Return the exit code, or None if the process is still running. A process killed by signal N gives -N."""
         process = self._process
         if process is None or process.returncode is not None:
             return None if process is None else process.returncode

@@ -32,10 +32,10 @@ ASGIApplication: TypeAlias = Callable[[Message, Receive, Send], Awaitable[None]]
 T = TypeVar("T")
 
 _MESSAGE_BYTES: Final = 256
-"""The memory that a message takes besides its body."""
+"""The memory overhead of one ASGI message, not counting its body."""
 _CHECK_EVERY_S: Final = 0.25
 _GRACE_S: Final = 1.0
-"""The time for which an unfinished response may continue once a newer token is waiting for it."""
+"""How long an unfinished response may continue once a request with a newer token is waiting for it."""
 
 
 def header_of(message: Message, name: bytes) -> str | None:
@@ -94,11 +94,11 @@ class _Body:
 
 
 class ASGIExchange:
-    """Runs the application inside its guard, and passes its response on.
+    """Runs the application inside its fencing guard, and passes its response on.
 
-    The guard lasts until the application returns, so it covers background tasks. From the start of the response, a
-    sharable guard admits requests with the same token, and a newer token ends every wait for the client. Any other
-    guard may be a transaction, so the response waits for its end.
+    The guard lasts until the application returns, so it covers background tasks. Once the response has started, a
+    sharable guard admits other requests with the same token, and stops waiting for the client when a newer token
+    arrives. Any other guard may be a transaction, so the response is held back until the guard has exited.
     """
 
     def __init__(
@@ -147,7 +147,8 @@ class ASGIExchange:
             await self._body.close()
 
     async def _run_guarded(self, app: ASGIApplication, scope: Message) -> Exception | None:
-        """Return an error of the application that must not cost the client its response. Raise any other."""
+        """Run the application. Return its error if the client should still get the response, and raise any other
+        error."""
         guard, app_error = self._new_guard(), None
         if isinstance(guard, SharableGuard):
             self._sharable = guard
@@ -218,7 +219,7 @@ class ASGIExchange:
             await self._server_send(message)
 
     async def _flush_until_superseded(self) -> None:
-        """Send, but do not keep a newer token waiting for a client that does not read."""
+        """Send the response, but do not let a client that is not reading delay a request with a newer token."""
         if self._is_complete and self._watcher is not None:
             # The end of a response is never cut off. If the client is slow, it is sent after the guard has ended.
             self._last_send = sending = asyncio.create_task(self._flush(after=self._last_send))
@@ -250,7 +251,8 @@ class ASGIExchange:
             self._client_waits.discard(wait)
 
     async def _watch(self, guard: SharableGuard) -> None:
-        """Return when a newer token has waited for long enough, and end the response if it is still unfinished."""
+        """Return once a request with a newer token has waited long enough. End the response if it is still
+        unfinished."""
         try:
             while True:
                 await asyncio.sleep(_CHECK_EVERY_S)

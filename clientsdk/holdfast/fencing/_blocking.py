@@ -32,8 +32,8 @@ def seconds_of(duration: float | timedelta, name: str) -> float:
 def executor() -> ThreadPoolExecutor:
     """Return the thread pool for disk I/O. Its threads never wait for a guard.
 
-    The loop's default executor is unsuitable: the program may fill it with calls that wait for a guard, whose holder
-    could then not release it.
+    The loop's default executor is unsuitable. The program may fill it with calls that wait for a guard, and the guard's
+    holder would then have no thread in which to release it.
     """
     return ThreadPoolExecutor(16, "holdfast-fencing")
 
@@ -42,7 +42,7 @@ after_fork_in_child(executor.cache_clear)
 
 
 def current_task() -> asyncio.Task[Any] | None:
-    """Return the running task, or None under another library than asyncio, such as trio."""
+    """Return the running asyncio task, or None under a different async library, such as trio."""
     try:
         return asyncio.current_task()
     except RuntimeError:

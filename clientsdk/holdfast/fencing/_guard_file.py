@@ -98,7 +98,7 @@ class _LockFile:
 
 _open_files: Final[set[_LockFile]] = set()
 _no_fork: Final = threading.RLock()
-"""A lock that blocks forks from the opening of a file until it is in ``_open_files``."""
+"""A mutex that prevents forks between opening a file and recording it in ``_open_files``."""
 
 
 def _close_in_child() -> None:
@@ -113,7 +113,7 @@ if hasattr(os, "register_at_fork"):
 
 
 class Admission:
-    """The locks of a caller whose token was accepted. Blocks nested in the caller's block join it."""
+    """The file locks held by a caller whose token was accepted. Blocks nested inside the caller's block share them."""
 
     def __init__(self, file: Path, target: Path | None, resource: str) -> None:
         self.file = file
@@ -191,14 +191,14 @@ class Admission:
                 self.check(token)
 
     def sync(self) -> None:
-        """Sync the token to disk. The process that recorded it may have died before syncing it."""
+        """Sync the token to disk, because the process that recorded it may have died before doing so."""
         self._locks[0].repair_permissions()
         fsync(self._locks[0].descriptor)
         if self._is_first:
             sync_directory(self.file.parent)
 
     def allow_takeover(self) -> None:
-        """Let a newer token proceed without waiting. A writer must have created its draft by now."""
+        """Let a caller with a newer token proceed without waiting. A writer must have created its draft file by now."""
         self._exclusive = False
         if not self._locks[-1].lock(fcntl.LOCK_SH):
             raise Busy
@@ -244,7 +244,8 @@ class Admission:
         return Path(f"{self.file}.{level}.new")
 
     def _clear_drafts(self, revoke: bool) -> None:
-        """Make sure that no admitted writer can still rename its draft. Drafts that exist have the newest token."""
+        """Make sure that no writer admitted earlier can still rename its draft file. Any existing draft has the newest
+        token."""
         if self._target is None:
             return
         with suppress(OSError):

@@ -21,13 +21,14 @@ _READS: Final = {"GET", "HEAD", "OPTIONS"}
 
 @runtime_checkable
 class SharableGuard(Protocol):
-    """A guard that commits nothing, so a response need not wait for its end. It can be entered more than once."""
+    """A guard that commits nothing when it exits, so a response can be sent before then. It can be entered
+    repeatedly."""
 
     def share(self) -> None:
         """Admit other blocks with the same token from now on."""
 
     def check(self) -> None:
-        """Raise ``TokenTooOld`` if a newer token waits for the end of this block."""
+        """Raise ``TokenTooOld`` if a caller with a newer token is waiting for this block to end."""
 
 
 class Refusal(Exception):
@@ -49,7 +50,7 @@ def refusal_for(error: Refusal | TokenTooOld) -> Refusal:
 
 @contextmanager
 def refusing_if_busy() -> Iterator[None]:
-    """Turn the timeout of a guard that is being entered into 503."""
+    """Turn a timeout while entering a guard into a 503 response."""
     try:
         yield
     except TimeoutError as error:
@@ -63,7 +64,7 @@ def check_body_size(size: int, size_max: int) -> None:
 
 
 def bytes_to_hold(content_type: str | None) -> int:
-    """Return how many bytes of a response are buffered until the end of a guard that may be a transaction."""
+    """Return how many bytes of a response to buffer until the guard exits, for a guard that may be a transaction."""
     return 0 if (content_type or "").lower().startswith("text/event-stream") else _HELD_BYTES_MAX
 
 

@@ -12,7 +12,7 @@ from holdfast._util.arguments import warn
 
 _ACL: Final = "system.posix_acl_access"
 _BOUND_TO_CONTENT: Final = {"security.capability", "security.ima", "security.evm"}
-"""Attributes that an ordinary write would also drop or compute again."""
+"""The extended attributes that depend on a file's content. An ordinary write would also drop or recompute them."""
 
 
 def copy_permissions(source: Path, descriptor: int) -> None:
@@ -89,12 +89,16 @@ def make_directory(path: Path) -> None:
 
 
 def _grants(status: os.stat_result, bit: int) -> bool:
-    """Check a write permission. That of a sticky directory, such as /tmp, does not extend to other users' files."""
+    """Check for write permission.
+
+    A sticky directory such as /tmp does not count, because it does not let users replace each other's files.
+    """
     return bool(status.st_mode & bit) and not (stat.S_ISDIR(status.st_mode) and status.st_mode & stat.S_ISVTX)
 
 
 def _is_only_name(path: Path, status: os.stat_result) -> bool:
-    """Return whether ``path`` is the file's only name. The permissions of a linked file must not be widened."""
+    """Return whether ``path`` is the file's only link. The permissions of a file with other links must not be
+    widened."""
     return status.st_nlink == 1 and os.path.samestat(status, path.lstat())
 
 

@@ -15,7 +15,7 @@ Steps: TypeAlias = Generator[Any, None, None]
 
 
 class Driver:
-    """A connection of psycopg2, and the base class for the other libraries."""
+    """The adapter for a psycopg2 connection, and the base class of the adapters for other libraries."""
 
     def __init__(self, connection: Any) -> None:
         self.connection = connection
@@ -159,7 +159,7 @@ class _SQLAlchemySession(_SQLAlchemy):
 
 
 def run(connection: Any, operation: Callable[[Driver], Steps]) -> Coroutine[Any, Any, None] | None:
-    """Run ``operation`` on ``connection``, or return a coroutine that does if the connection belongs to asyncio."""
+    """Run ``operation`` on ``connection``. For an asyncio connection, return a coroutine that runs it."""
     if hasattr(connection, "registry"):  # a scoped session of SQLAlchemy
         connection = connection()
     if hasattr(connection, "run_sync"):  # SQLAlchemy with asyncio

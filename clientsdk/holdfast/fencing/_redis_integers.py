@@ -1,6 +1,6 @@
-"""Exact 64-bit integers from a Redis script, although Lua rounds them from 2**53 on.
+"""Gets exact 64-bit integers out of a Redis script, although Lua rounds integers from 2**53 upward.
 
-The script returns a large counter as a string. A wide field of BITFIELD is also read in two halves.
+The script returns a large counter as a string. A wide BITFIELD field is additionally read in two halves.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ _OPERATION_WORDS: Final = {"GET": 3, "SET": 4, "INCRBY": 4, "OVERFLOW": 2}
 
 
 def with_exact_reads(command: Command) -> Command:
-    """Return the command to send, whose reply :func:`exact_reply` turns into that of ``command``."""
+    """Return the command to send in place of ``command``. :func:`exact_reply` converts its reply back."""
     if keyword(command[0]) not in _BITFIELDS:
         return command
     words = list(command[:2])

@@ -30,19 +30,24 @@ if TYPE_CHECKING:
 
 
 _SOCKET_BYTES: Final = 1 << 16
-"""The size of a response that fits into the buffers of a connection, so the server does not wait for the client."""
+"""The largest response that fits into the socket buffers, so that the server need not wait for the client to read
+it."""
 _IDLE_S: Final = 0.25
-"""The time for which the server may keep control, perhaps waiting for a paused client, while a newer token waits."""
+"""How long the WSGI server may keep control while a request with a newer token is waiting.
+
+The server may be blocked by a client that has stopped reading.
+"""
 _CLOSE_S: Final = 10.0
 """The time that a finished response waits for ``close`` if no newer token arrives. Some test clients never call it."""
 
 
 class WSGIExchange:
-    """Runs the application inside its guard, and is the iterable that the server sends.
+    """Runs the application inside its fencing guard. This object is also the iterable that the WSGI server sends.
 
-    A watchdog releases a sharable guard if the server keeps control for long. The guard is checked, or entered again,
-    before the application continues. Any other guard may be a transaction, so it is entered once, and the response
-    waits for its end. ``close`` runs the application's callbacks, so a finished response is closed inside the guard.
+    A watchdog releases a sharable guard if the server keeps control for too long. The guard is checked, or entered
+    again, before the application continues. Any other guard may be a transaction, so it is entered only once, and the
+    response is held back until it exits. ``close`` runs the application's callbacks, so a finished response is closed
+    inside the guard.
     """
 
     def __init__(self, guard: Callable[[], AbstractContextManager[object]], start_response: StartResponse) -> None:
@@ -247,7 +252,7 @@ class WSGIExchange:
             self._pause()
 
     def _close_early(self) -> None:
-        """Close the application's iterable while the guard lasts, and keep any error for the server's ``close``."""
+        """Close the application's iterable inside the guard. Save any error until the server calls ``close``."""
         close, self._close = self._close, None
         try:
             if close is not None:

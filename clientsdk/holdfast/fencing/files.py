@@ -47,7 +47,7 @@ _random: Final = random.SystemRandom()
 _waiters: Final[WeakValueDictionary[tuple[Path, int], set[Guard]]] = WeakValueDictionary()
 
 _enclosing: ContextVar[tuple[Admission, ...]] = ContextVar("holdfast.fencing.files", default=())
-"""The admissions of the blocks around the caller. A nested block joins them, because it cannot wait for their end."""
+"""The guard admissions of the enclosing blocks. A nested block shares them, because waiting for them would deadlock."""
 
 
 class GuardTimeout(Rejected, TimeoutError):
@@ -208,7 +208,7 @@ class Guard:
             sync_directory(target.parent)
 
     def _unlink(self, target: Path) -> None:
-        """Make one attempt to delete ``target``. That cannot be revoked, so the wait for the disk comes before it."""
+        """Make one attempt to delete ``target``. A deletion cannot be undone, so the token is synced to disk first."""
         with ExitStack() as stack:
             joined = self._join()
             admission = joined or self._acquire()

@@ -47,7 +47,10 @@ _PIPELINES: Final = (
     redis.asyncio.cluster.ClusterPipeline,
 )
 _WORDS_MAX: Final = 7000
-"""The limit for one command. Lua has room for about 8,000 arguments, and would fail after earlier commands had run."""
+"""The most arguments in one command.
+
+Lua has room for about 8,000. Beyond that, the script would fail after its earlier commands had already run.
+"""
 _RECEIPT_TTL_S: Final = 600
 _RECEIPT_BYTES_MAX: Final = 16384
 
@@ -233,7 +236,8 @@ class _Call:
 
 
 class _Receipts:
-    """The receipt keys of one process. Calls for a resource share one key unless they overlap."""
+    """The Redis keys for one process's receipts. Calls for the same resource share one key unless they run
+    concurrently."""
 
     def __init__(self) -> None:
         self._id = secrets.token_hex(8)
@@ -263,7 +267,8 @@ def _receipts_of(pid: int) -> _Receipts:
 
 
 def _guard_of(resource: str) -> str:
-    """Return the key of the newest token, in the slot of the resource's own name."""
+    """Return the Redis key that stores the resource's newest token. It is in the same hash slot as the resource's
+    name."""
     return f"holdfast:fence:{resource}" if tag_of(resource) != resource else f"holdfast:fence{{{resource}}}"
 
 
@@ -292,7 +297,10 @@ def guards(
 
 
 class _Guard:
-    """Refuses an old token each time it is entered. With ``share`` and ``check`` the middleware streams responses."""
+    """Rejects an outdated token each time it is entered.
+
+    It has ``share`` and ``check`` methods so that the middleware streams responses instead of buffering them.
+    """
 
     def __init__(self, store: Any, resource: str, token: int) -> None:
         self._store = store

@@ -208,7 +208,8 @@ def _refuse_old_token(key: str, token: int, pointer: _Pointer) -> None:
 
 
 def _claim(store: Any, bucket: str, key: str, token: int) -> _Pointer:
-    """Store the token in the pointer without changing the content. Return a pointer that names that content."""
+    """Store the token in the pointer object without changing the content. Return a pointer that refers to that
+    content."""
     pointer = _read_pointer_to_replace(store, bucket, key, token)
     for _ in _attempts():
         if pointer.token == token:
@@ -223,7 +224,7 @@ def _claim(store: Any, bucket: str, key: str, token: int) -> _Pointer:
 
 
 def _replace_pointer(store: Any, bucket: str, key: str, pointer: _Pointer, token: int, content: str | None) -> _Pointer:
-    """Make the pointer name ``content``, at most once. Return the pointer that was replaced."""
+    """Update the pointer object to refer to ``content``, at most once. Return the pointer that was replaced."""
     for _ in _attempts():
         swap = _Swap(store, bucket, key, pointer, token, content)
         try:
@@ -266,7 +267,8 @@ class _Swap:
         self._was_resent = False
 
     def run(self) -> _Pointer | None:
-        """Return None if the store confirms the put, or the current pointer once the old one is gone."""
+        """Return None if the store confirms the put. Otherwise return the current pointer, once it differs from the old
+        one."""
         false_refusals = 0
         for _ in _attempts():
             # Ceph reports ETags in quotes, but some of its versions only match them without.
@@ -317,7 +319,8 @@ class _Swap:
 
 
 def _delete_content(store: Any, bucket: str, key: str, content: str | None) -> None:
-    """Delete a content that the pointer will never name again. A failure does not change the caller's result."""
+    """Delete a content object that the pointer will never refer to again. A failure does not affect the caller's
+    result."""
     # A pointer that was copied from another key names the content of that key, which is still in use.
     if content is None or content.rpartition("/")[0] != f"{key}.fenced":
         return

@@ -252,7 +252,8 @@ class Acceptor:
 
 
 def _is_among_the_last_files(accepted: socket.socket) -> bool:
-    """Return whether the socket uses a reserved descriptor. The system always assigns the lowest free number."""
+    """Return whether the socket uses one of the last, reserved descriptors. The system assigns the lowest free
+    number."""
     limit, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
     return limit != resource.RLIM_INFINITY and accepted.fileno() >= limit - FILES_KEPT
 

@@ -21,8 +21,10 @@ contain millions of objects, is scanned as rarely as possible.
 """
 
 GROWTH_BLOCKS: Final = 100_000
-"""The growth, in memory blocks, after which live objects are frozen. It corresponds to about 20,000 held locks, which
-take about 10 ms to scan."""
+"""The heap growth, in memory blocks, after which live objects are frozen (``gc.freeze``).
+
+It corresponds to about 20,000 held locks, which take the collector about 10 ms to scan.
+"""
 
 
 class _Growth:
@@ -74,7 +76,8 @@ OTHER_FILES: Final = 1_000
 
 
 def prepare(log: logging.Logger, fronts: int) -> None:
-    """Ignore SIGHUP and raise the limit on open files. Warn if it is too low for ``fronts`` full listeners."""
+    """Ignore SIGHUP and raise the limit on open files. Warn if it is too low for ``fronts`` listeners at full
+    capacity."""
     # Log rotation and closed terminals send SIGHUP. Once the server runs, the signal reloads its certificates.
     signal.signal(signal.SIGHUP, signal.SIG_IGN)
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)

@@ -30,7 +30,10 @@ from holdfast.protocol.redact import REDACTED
 NODE, ROUTER, AGENT = SERVERS = ("node", "router", "agent")
 LOG_LEVELS: Final = ("debug", "info", "warning", "error")
 _NO_SETTING: Final = re.compile(f"PASSED|{SET_BY_KUBERNETES}")
-"""The variable suffixes that are not settings: those of Kubernetes, and the state that an agent passes on reload."""
+"""The environment variable suffixes that do not name a setting.
+
+They are set by Kubernetes, or by an agent that passes on its state during a reload.
+"""
 
 
 class SettingError(ValueError):
@@ -167,7 +170,8 @@ class Setting(msgspec.Struct, frozen=True):
     """Whether the value is secret. A secret is never shown and has no option, because all users can see command
     lines."""
     placed: Callable[[str, Callable[[str], str]], str] | None = None
-    """A function that applies a path conversion to the path within a value. Only settings that name files have one."""
+    """For a setting that names a file, a function that applies a given conversion to the path inside the setting's
+    value."""
 
     @property
     def attribute(self) -> str:

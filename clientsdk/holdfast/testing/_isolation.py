@@ -36,7 +36,7 @@ OTHER_FRONTS: Final = {"HOLDFAST_HTTP_URL": "http://simulation.invalid", "HOLDFA
 @dataclass(frozen=True, eq=False)
 class Scope:
     rule: Confinement
-    """The rule with the address and key that the scope's clients use."""
+    """The confinement rule, which contains the address and API key that the scope's clients use."""
     simulated_links: LinkMaker | None = None
     """The factory of simulated links, or None for a tenant of a real cluster."""
 
@@ -48,7 +48,7 @@ class _Placement:
     restarter: Restarter
     born_in: tuple[Scope, ...] = ()
     home: Scope | None = None
-    """The simulation or tenant for which the client was made. Outside of scopes such a client is closed."""
+    """The simulation or tenant for which the client was created. Such a client is closed while no scope is active."""
     destination: Scope | None = None
     """The scope that the client currently uses, or None while it uses its own address."""
     was_closed: bool = False
@@ -60,7 +60,7 @@ _CLOSED: Final = Scope(Confinement())
 
 
 class Isolation:
-    """The process's one :class:`holdfast._transport.origins.Kit`."""
+    """The implementation of :class:`holdfast._transport.origins.Kit`. There is one instance per process."""
 
     def __init__(self) -> None:
         self._mutex = threading.RLock()
@@ -74,7 +74,8 @@ class Isolation:
         self._real: frozenset[tuple[str, int]] = frozenset()
         self._real_fronts = {name: os.environ.get(name) for name in OTHER_FRONTS}
         self._test_threads: weakref.WeakSet[threading.Thread] = weakref.WeakSet()
-        """Threads that were started under a rule, or by such a thread. They never reach a real cluster."""
+        """The threads that were started while a confinement rule applied, and their descendants. They never reach a
+        real cluster."""
 
     # Entering and leaving scopes.
 
@@ -100,7 +101,10 @@ class Isolation:
         return self._is_sealed, self._is_in_test
 
     def set_seal(self, is_sealed: bool, is_in_test: bool) -> None:
-        """Seal or unseal the process. Child processes are confined only in a test: others may be workers of pytest."""
+        """Seal or unseal the process, that is, cut it off from real clusters.
+
+        Child processes are confined only if started during a test, because other children may be pytest workers.
+        """
         if (is_sealed, is_in_test) != self.seal:
             with self._changing():
                 self._is_sealed, self._is_in_test = is_sealed, is_in_test
@@ -108,7 +112,7 @@ class Isolation:
 
     @contextmanager
     def _changing(self) -> Iterator[None]:
-        """Derive the rule and the environment from what the block changes."""
+        """Recompute the confinement rule and the environment variables after the block has made its changes."""
         with self._mutex:
             self._install()
             self._exported.close()
@@ -231,7 +235,8 @@ class Isolation:
         return _SEALED if rule is not None and not rule.admits(*origin.way[:2]) else None
 
     def _stays(self, origin: Origin, placement: _Placement, scope: Scope) -> bool:
-        """Return whether the tests gave the client its address and key on purpose, beside the tenant of ``scope``."""
+        """Return whether a test deliberately gave the client its own address and key, instead of the tenant of
+        ``scope``."""
         if scope.simulated_links is not None or placement.home is not None or placement.was_closed:
             return False
         address, api_key, _, _ = origin.way

@@ -27,7 +27,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 @pytest.hookimpl(wrapper=True, tryfirst=True)
 def pytest_load_initial_conftests(early_config: pytest.Config) -> Generator[None, object, object]:
-    """Begin before ``conftest.py`` and Django's settings are imported. This needs ``-p holdfast.testing``."""
+    """Start isolating before ``conftest.py`` and Django's settings are imported. This needs ``-p holdfast.testing``."""
     _begin(early_config)
     return (yield)
 

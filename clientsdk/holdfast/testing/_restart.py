@@ -1,4 +1,4 @@
-"""Disconnects a client and restarts it on new links, as happens after a fork."""
+"""Disconnects a client and restarts it with new transports, as happens after a fork."""
 
 from __future__ import annotations
 
@@ -34,12 +34,12 @@ LinkMaker = Callable[[type[Link | BlockingLink], Origin], Any]
 
 
 def real_links(way: Way) -> LinkMaker:
-    """Return a maker of links that connect to ``way``."""
+    """Return a factory for transports that connect with the settings in ``way``."""
     return lambda kind, _: kind(*way)
 
 
 class Restarter:
-    """Moves one client. It does not keep the client alive."""
+    """Restarts one client so that it uses another cluster. This object does not keep the client alive."""
 
     def __init__(self, origin: Origin) -> None:
         self._origin = origin
@@ -143,13 +143,13 @@ class Restarter:
 
 
 def _callbacks_of(link: Any) -> list[Callable[[bool], object]]:
-    """Return the program's callbacks. A link to a router keeps them wrapped in its ``call_back``."""
+    """Return the program's connection callbacks. A router transport stores them wrapped in its ``call_back``."""
     listeners: list[Any] = link._listeners
     return [each.args[0] for each in listeners] if isinstance(link, BlockingLink) else list(listeners)
 
 
 def _first_waiter(link: Link) -> Any:
-    """Start a restarted link in the event loop of its first call. Starting replaces ``waiter``."""
+    """Start a restarted transport in the event loop that first calls it. Starting it replaces ``waiter``."""
     link.start()
     return link.waiter()
 
@@ -176,7 +176,7 @@ def _guarded(link: ThreadLink, way: Way) -> ThreadLink:
 
 
 def _end(link: Any) -> None:
-    """Disconnect. The link's holders learn that their locks are lost, and the service lets the leases expire."""
+    """Disconnect. Lock holders are told that their locks are lost, and the service lets the leases expire."""
 
     async def end() -> None:
         if isinstance(link, BlockingLink):

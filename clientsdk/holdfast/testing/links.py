@@ -42,7 +42,7 @@ class TaskLink(SimulatedLink, Link):
     def join(self, world: World) -> None:
         super().join(world)
         self._turns_left = 0
-        """The loop iterations that remain for the tasks that the last delivery woke."""
+        """The number of event loop iterations still allowed for the tasks that the last delivered message woke."""
         self._waiters: weakref.WeakSet[asyncio.Future[Any]] = weakref.WeakSet()
         self._watchdog: asyncio.TimerHandle | None = None
 
@@ -119,7 +119,10 @@ class TaskLink(SimulatedLink, Link):
 
 
 class ThreadLink(SimulatedLink, BlockingLink):
-    """The link of a synchronous client. Any thread inside ``with world`` runs it, so it needs no renewal thread."""
+    """The simulated transport of a synchronous client.
+
+    It needs no renewal thread, because any thread inside ``with world`` drives it.
+    """
 
     def join(self, world: World) -> None:
         super().join(world)

@@ -45,7 +45,8 @@ class World:
         self.calls: dict[threading.Thread | None, threading.Event] = {}
         """The event that signals the end of each thread's current SDK call."""
         self.skippers: dict[threading.Thread, Callable[[threading.Event], bool]] = {}
-        """The function for each thread that advances the clock while its call waits, and returns whether it could."""
+        """For each thread, a function that advances the clock while the thread's call waits, and returns whether it
+        could."""
         self.deliveries = 0
         self._active_ms = boottime_ms()
         self.mutex = threading.RLock()
@@ -126,7 +127,7 @@ class World:
 
 
 class SimulatedLink(Connector):
-    """Replaces the socket and the timer of a client. The rest of it is the SDK's own."""
+    """A transport that replaces a client's socket and timer with simulated ones. The rest is the real SDK code."""
 
     def join(self, world: World) -> None:
         self.world = world
@@ -136,7 +137,8 @@ class SimulatedLink(Connector):
         self.is_paused = False
         self.is_cut = world.is_down
         self._is_online = False
-        """Whether the service has a connection from this client. The core learns that by mail."""
+        """Whether the service has a connection from this client. The client's core finds out later, through
+        ``mail``."""
         self._is_started = False
         self._unsent: list[tuple[int, int, int, bytes]] = []
         self.says_farewell = False

@@ -43,9 +43,9 @@ class WaitLimit:
 class RecipeSteps(BaseLock[Any]):
     """The logic that all recipes share, for both asyncio and threads.
 
-    Each grant of a recipe stands for different work: another name, window or term. So every acquire creates a new lock
-    object (a place), which the caller receives for that one grant. If the original object has several grants and cannot
-    tell which one a caller means, it raises an error instead of guessing.
+    Each grant of a recipe stands for different work: another claimed name, time window or leadership term. So every
+    acquire creates a new lock object (a *place*), which the caller receives for that one grant. If the original object
+    has several grants and cannot tell which one a caller means, it raises an error instead of guessing.
     """
 
     _link: Connector
@@ -64,7 +64,7 @@ class RecipeSteps(BaseLock[Any]):
         self._is_taking = False
         self._was_acquired = False
         self._replaced: list[Self] = []
-        """Earlier places whose lost grants this one releases before it acquires."""
+        """The lock objects of earlier grants that were lost. This object releases them before it acquires."""
 
     def __bool__(self) -> bool:
         """Raise ``TypeError`` before the first grant, because ``if client.once(...):`` would run the job on every
@@ -77,9 +77,10 @@ class RecipeSteps(BaseLock[Any]):
     # One place for each grant.
 
     def _of(self, taker: Any) -> Self:
-        """Return the place of ``taker``, else this object if it has a grant, else the only place with a grant.
+        """Return the lock object that the task or thread ``taker`` uses.
 
-        If the choice is ambiguous, return this object.
+        If it has none, return this object if it has a grant, or else the only other object with a grant. If the choice
+        is ambiguous, return this object.
         """
         places = self._places
         own = [place for place in places if place._is_of(taker)]
@@ -108,7 +109,10 @@ class RecipeSteps(BaseLock[Any]):
         return place
 
     def _tidy(self) -> None:
-        """Forget unused places. Keep an ended grant while its taker lives, so that late calls reach no other grant."""
+        """Forget unused lock objects.
+
+        One whose grant has ended is kept while its task or thread lives, so that late calls do not reach another grant.
+        """
         latest = self._places[-1]
         self._others = {
             taker: place
@@ -223,7 +227,7 @@ class RecipeSteps(BaseLock[Any]):
         await super().take(limit.left_ms)
 
     def _adopt(self, hold: Hold) -> None:
-        """Make a hold that an attempt has acquired the hold of this object."""
+        """Take over a hold that an attempt has acquired, and make it this object's hold."""
         hold.trace = None
         hold.listen(weakref.proxy(self))
         self._hold = hold

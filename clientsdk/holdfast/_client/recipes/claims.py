@@ -1,7 +1,8 @@
-"""Claims, which lock any one of several names or of the names that are offered under a prefix.
+"""Claims. A claim locks any one name from a list, or any one of the names that are offered under a prefix.
 
-A claim tries the shard groups one after another, in random order so that none is starved. Only if no group has a free
-name does it wait in all of them, because each may then grant a name and all but one must be released again.
+A claim tries the shard groups one after another, in random order so that none is starved. It waits in all groups at
+once only if none has a free name. That is costly: each group may then grant a name, and all but one must be released
+again.
 """
 
 from __future__ import annotations
@@ -48,13 +49,16 @@ SLOW_MS: Final = 1000.0
 SLOW_SKIPPED_MS: Final = 5000.0
 """The time for which a client's claims skip a group that was slow to respond."""
 SAME_GROUP_SHARE: Final = 0.9
-"""The share of claims after a ``done(wait=False)`` that try the same group first, and so share its batch.
+"""The fraction of claims that, right after a ``done(wait=False)``, first try the same shard group and share its batch.
 
 The remaining claims keep the other groups from starving.
 """
 BACKOFF_MS: Final = 100.0
 BACKOFF_MS_MAX: Final = 5000.0
-"""The longest backoff. Each time a client leaves a name unfinished again, its backoff doubles from ``BACKOFF_MS``."""
+"""The longest backoff for a claimed name whose work was left unfinished.
+
+The backoff starts at ``BACKOFF_MS``, and doubles each time the client leaves the same name unfinished again.
+"""
 REMEMBERED_MAX: Final = 4096
 _WITHDRAWAL: Final = Record(MarkKind.OFFER)
 
@@ -66,7 +70,7 @@ class History:
         self.skipped: dict[tuple[str, int], float] = {}
         """The time until which a group is not worth trying, by prefix and group number."""
         self.backoffs_ms: dict[str, float] = {}
-        """The backoff to apply to each name if it is left unfinished once more."""
+        """For each claimed name, the backoff to apply if its work is left unfinished once more."""
         self.finishing: GroupClient | None = None
         """The group for which a ``done(wait=False)`` has just been queued."""
 
@@ -317,7 +321,7 @@ class ClaimSteps(RecipeSteps):
         return lost
 
     def _release_after(self, delay_ms: float) -> None:
-        """Let the client hold the name for another ``delay_ms``, and free this object and its worker at once."""
+        """Let the client hold the lock for another ``delay_ms``, but free this object and its worker at once."""
         link, hold = self._link, self._hold
         link.log(
             logging.WARNING,

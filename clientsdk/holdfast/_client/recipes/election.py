@@ -26,10 +26,10 @@ from .sigterm import exit_on_sigterm
 CAMPAIGN_PAUSE_S: Final = 0.5
 """The longest pause before a campaign is retried after an outage."""
 STEP_DOWN_S: Final = 5.0
-"""The time for which a closing client waits for its leaders to leave their blocks, and then again for their threads."""
+"""How long a closing client waits for its leaders to leave their blocks. It then waits as long for their threads."""
 
 Terms = dict["Leadership", Signal[bool]]
-"""The leaderships of a client that are inside ``async with``, each with a signal for the end of its block."""
+"""The leaderships of a client that are inside an ``async with`` block, each with a signal that is set when it ends."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -97,7 +97,7 @@ class LeadershipSteps(RecipeSteps):
         super().abandon()
 
     def _resign_later(self, leaving_thread: int | None = None) -> bool:
-        """Pass the lock to a :class:`LateResignation` if threads can still work under it. Return whether it did."""
+        """Pass the lock to a :class:`LateResignation` if threads may still be working under it. Return True if so."""
         self._hold.check_clock()
         if not must_wait(self._hold, leaving_thread):
             return False

@@ -1,8 +1,8 @@
 """Acquires all of several locks without deadlock.
 
-A caller waits for a name only while all the names that it holds sort lower, so waiting callers cannot form a cycle. It
-waits in the name's queue and keeps the lower names meanwhile, so no caller starves. Requests that do not queue (tries)
-cannot deadlock, and are sent in parallel.
+Locks are ordered by name. A caller waits for a lock only while all the locks that it holds sort lower, so waiting
+callers cannot form a cycle. It waits in the lock's queue and keeps the lower locks meanwhile, so no caller starves.
+Requests that do not queue (tries) cannot deadlock, and are sent in parallel.
 """
 
 from __future__ import annotations
@@ -27,15 +27,18 @@ from .parallel import Attempt, Parallel, Pending, accepted
 
 LOCK_SET_NAMES_MAX: Final = 1024
 TRIES_AFTER_WAIT: Final = 8
-"""The number of names to try together after a wait. Under contention, most of a large set would be released again."""
+"""The number of locks to try in parallel after having waited for one.
+
+Under contention, trying a large set at once would mean releasing most of it again.
+"""
 CONTENDED_MS: Final = 10_000.0
 CONTENDED_MAX: Final = 1024
 
 Contended = dict[str, float]
-"""Maps the lowest name of each contended set to the time until which the client queues for it before trying the rest.
+"""The contended lock sets, keyed by their lowest name, each with an expiry time.
 
-Trying the rest at once would take the higher names from the caller that has just acquired the lowest, and so slow down
-the whole queue.
+Until that time, the client queues for the lowest lock before it tries the rest. Trying the rest at once would take the
+higher locks away from the caller that has just acquired the lowest, and so slow down the whole queue.
 """
 
 
@@ -49,7 +52,8 @@ def sorted_names(names: Iterable[str]) -> list[str]:
 class LockSetSteps(RecipeSteps):
     """The logic of a lock set, for both asyncio and threads.
 
-    The base class knows only one of the holds, ``_hold``. After a loss it is the lost hold, and otherwise any of them.
+    The base class knows only one of the set's holds, ``_hold``. After a loss, that is the lost hold. Otherwise it is an
+    arbitrary one.
     """
 
     def __init__(
@@ -99,7 +103,7 @@ class LockSetSteps(RecipeSteps):
             self._adopt(hold)
 
     async def _acquire_all(self, parallel: Parallel, attempts: list[Attempt], limit: WaitLimit) -> None:
-        """Acquire all names. At all times, ``attempts`` has the attempts for the first names, in sorted order."""
+        """Acquire all locks of the set. ``attempts`` always corresponds to a prefix of the sorted names."""
         names = self._names
         contended = 0 if self._contended.get(names[0], -inf) > self._link.core.clock() else None
         while (held := next((at for at, each in enumerate(attempts) if not each.is_held), len(attempts))) < len(names):
@@ -247,14 +251,14 @@ class LockSet(LockSetSteps, RecipeLock):
 
 
 def _width(held: int, contended: int | None) -> int:
-    """Return how many names to request next. The number doubles with the distance from the last contended name."""
+    """Return how many locks to request next. The number doubles with the distance from the last contended lock."""
     if contended is None:
         return LOCK_SET_NAMES_MAX
     return 1 if held == contended else max(held - contended, TRIES_AFTER_WAIT)
 
 
 def _check_may_wait(attempt: Attempt, limit: WaitLimit) -> None:
-    """Raise an error unless the caller should queue for this name, which was refused or has since been lost."""
+    """Raise an error unless the caller should queue for this lock, which was refused or has since been lost."""
     error, hold = attempt.error, attempt.hold
     has_time = not limit.is_over
     if error is None or isinstance(error, LockLost):

@@ -1,7 +1,7 @@
 """Runs a job once per time window, however many hosts try.
 
-The lock keeps runs from overlapping and provides the fencing token. The name's window mark records the last window in
-which the job ran.
+The lock keeps runs from overlapping and provides the fencing token. A *window mark*, which the service stores with the
+lock name, records the last window in which the job ran.
 """
 
 from __future__ import annotations

@@ -91,7 +91,10 @@ class Pending:
 
 
 class Attempt(Pending):
-    """The acquire of a hold that belongs to no lock object yet. The caller passes the hold to one, or releases it."""
+    """A pending acquire whose hold belongs to no lock object yet.
+
+    The caller either passes the hold to a lock object or releases it.
+    """
 
     def __init__(self, parallel: Parallel, hold: Hold) -> None:
         super().__init__(parallel)

@@ -33,7 +33,7 @@ class _Process:
 
     pid: int = field(default_factory=os.getpid)
     holds: dict[Hold, int | None] = field(default_factory=dict)
-    """The holds of the leaders. Each maps to the id of the thread that has left the leader's block, or to None."""
+    """The holds of this process's leaders, each with the id of the thread that has left the leader's block, or None."""
     got_sigterm: bool = False
     unrenewed_until_ms: float = inf
     """The earliest end of a lease that a closing client has left to expire after SIGTERM."""
@@ -68,9 +68,10 @@ def must_wait(hold: Hold, leaving_thread: int | None = None) -> bool:
 
 
 class LateResignation:
-    """Takes over a leader's lock, and releases it once no thread can work.
+    """Takes over a leader's lock, and releases it once no thread can still be working.
 
-    A program may catch Ctrl-C and go on, with threads that never end. Its lock is released one TTL later.
+    A program may catch Ctrl-C and continue with threads that never end. In that case the lock is released after one
+    TTL.
     """
 
     def __init__(self, leadership: object, hold: Hold, leaving_thread: int | None) -> None:
@@ -98,11 +99,13 @@ class LateResignation:
 
 
 async def wait_for_threads(link: Connector, seconds: float) -> None:
-    """Delay the closing of a client while the threads of its interrupted leaders work.
+    """Delay the closing of a client while the threads of its interrupted leaders are working.
 
-    The wait ends after ``seconds``, and at once if only daemon threads are left. If a thread can still work then, the
-    client is disconnected, so that closing it releases nothing. Without SIGTERM nothing ends the process before the
-    lease expires, so the wait also goes on while thread pools work through their queues.
+    The wait ends after ``seconds``, or at once if only daemon threads are left. If a thread may still be working at
+    that point, the client is disconnected, so that closing it releases no locks.
+
+    If there was no SIGTERM, nothing ends the process before the lease expires. The wait then also continues while
+    thread pools work through their queues.
     """
     if not (_leading(link) and (_is_interrupted() or any(_leading(link).values()))):
         return
@@ -127,7 +130,10 @@ async def wait_for_threads(link: Connector, seconds: float) -> None:
 
 
 def ms_until_succession() -> float:
-    """Return how soon another process may lead while this one still acts as the leader. Any thread may call this."""
+    """Return the time until another process could become the leader while this one still acts as the leader.
+
+    Any thread may call this.
+    """
     process = _this_process()
     unrenewed_ms = process.unrenewed_until_ms - boottime_ms()
     return min(_lease_left_ms(), unrenewed_ms if unrenewed_ms < inf and working_threads() else inf)

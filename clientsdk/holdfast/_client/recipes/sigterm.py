@@ -33,7 +33,7 @@ EXIT_CODE: Final = 128 + signal.SIGTERM
 REPEAT_S: Final = 0.5
 """The interval at which the signal is sent to the main thread again, until the handler has run."""
 LEASE_MARGIN_MS: Final = 200.0
-"""The time by which the process must end before a leader's lease expires."""
+"""How long before a leader's lease expires the process must have ended."""
 
 _KILLER: Final = """
 trap '' HUP INT TERM
@@ -172,7 +172,10 @@ def _watch_forks() -> None:
 
 
 def _block_signal() -> None:
-    """Delay a SIGTERM for the new child. The inherited handler would swallow it, and report it as the parent's."""
+    """Block SIGTERM around a fork.
+
+    Otherwise the handler that the child inherits would swallow the child's SIGTERM and report it as the parent's.
+    """
     _forking.was_blocked = signal.SIGTERM in signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])
 
 

@@ -38,11 +38,12 @@ class Windows:
 
     @property
     def longest_ms(self) -> int:
-        """The longest time from the first call that counts for a window to the end of that window."""
+        """The longest possible time between the earliest call that counts toward a window and the end of that
+        window."""
         return self.tolerance_ms + self.every_ms + (0 if self.zone is None else CLOCK_CHANGE_MS_MAX)
 
     def start_for_call(self, now_ms: int) -> int:
-        """Return the start of the window for which a call at ``now_ms`` counts."""
+        """Return the start of the window that a call at ``now_ms`` counts toward."""
         return self.start_at(now_ms + self.tolerance_ms)
 
     def start_at(self, time_ms: int) -> int:

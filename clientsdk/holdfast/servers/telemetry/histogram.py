@@ -1,4 +1,4 @@
-"""Duration histograms and recent samples, cheap enough to update for every log entry."""
+"""Duration histograms and recent samples, cheap enough to update for every Raft log entry."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from typing import Final, NamedTuple
 
 BOUNDS_S: Final = (0.0001, 0.00025, 0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5)
-"""The default upper bounds of the buckets. They range from applying a single operation to a hanging disk."""
+"""The default upper bounds of the buckets. They range from the time to apply one operation to that of a hung disk."""
 RECENT_MAX: Final = 256
 
 
