@@ -365,7 +365,7 @@ def test_cluster_page_shows_failed_node_and_leaderless_group(served: Served, bro
     served.cluster.kill(2)
     try:
         browser.one("main .problem", "Node 2 at")
-        browser.one("main .problem", "Group 2 has no leader")
+        browser.one("main .problem", "Group 2 has no ready leader")
         assert "gone" in browser.texts("tbody td")
         browser.open("overview?tenant=shop")
         browser.one(".panels .problem", "groups that are not responding: 2")

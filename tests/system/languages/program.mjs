@@ -1,4 +1,4 @@
-import { Holdfast, LockLost } from '../../clientsdk/languages/javascript/holdfast.mjs'
+import { Holdfast, LockLost } from '../../../clientsdk/languages/javascript/holdfast.mjs'
 
 const holdfast = new Holdfast()
 const [ttl, ...names] = process.argv.slice(2)

@@ -1,6 +1,6 @@
 <?php
 
-require __DIR__ . '/../../clientsdk/languages/php/Holdfast.php';
+require __DIR__ . '/../../../clientsdk/languages/php/Holdfast.php';
 
 $holdfast = new Holdfast\Client();
 $names = array_slice($argv, 2);

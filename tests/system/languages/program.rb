@@ -1,6 +1,6 @@
 # frozen_string_literal: true
 
-require_relative '../../clientsdk/languages/ruby/holdfast'
+require_relative '../../../clientsdk/languages/ruby/holdfast'
 
 $stdout.sync = true
 holdfast = Holdfast.new

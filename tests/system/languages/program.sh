@@ -1,4 +1,4 @@
-. "$(dirname "$0")/../../clientsdk/languages/shell/holdfast.sh"
+. "$(dirname "$0")/../../../clientsdk/languages/shell/holdfast.sh"
 
 ttl=$1
 shift

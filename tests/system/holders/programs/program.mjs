@@ -1,6 +1,6 @@
 import { existsSync } from 'node:fs'
 import { setTimeout as sleep } from 'node:timers/promises'
-import { Holdfast, LockLost } from '../../../clientsdk/languages/javascript/holdfast.mjs'
+import { Holdfast, LockLost } from '../../../../clientsdk/languages/javascript/holdfast.mjs'
 
 const [name, ttl, wait, finish] = process.argv.slice(2)
 const now = () => Number(process.hrtime.bigint()) / 1e9
