@@ -15,6 +15,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from hashlib import blake2b
+from typing import Annotated
 
 import msgspec
 
@@ -39,6 +40,8 @@ CONTROL_VERSION = 2
 _HEAD = struct.Struct("<BQQI")
 _LENGTH = struct.Struct("<I")
 _POSITION = struct.Struct("<QQ")
+LogPosition = Annotated[int, msgspec.Meta(ge=0, lt=1 << 62)]
+"""A Raft index or term in a snapshot. A value outside this range means that the snapshot is damaged."""
 _CONTROL = struct.Struct("<HQ")
 CHECKPOINT_STRIDES = (16, 256, 4096, 65536)
 """The intervals, in log entries, at which a replica saves its digest for comparison with other replicas.

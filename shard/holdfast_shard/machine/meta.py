@@ -34,7 +34,7 @@ from holdfast.protocol.tenants import OPERATOR, Quotas
 from holdfast.protocol.usage import TENANTS_PER_READ_MAX, WITH_KEYS, decode_router_report
 
 from .audit import ALL
-from .base import BaseMachine, ReadBudget, all_answered, whole
+from .base import BaseMachine, LogPosition, ReadBudget, all_answered, whole
 from .key_use import KeyUse
 from .quota_shares import QuotaShares, decode_report, decode_share_rows
 from .snapshot import check_level, check_version
@@ -54,8 +54,8 @@ class MetaHead(msgspec.Struct, array_like=True):
     """The header of a meta snapshot. The version must always remain the first field."""
 
     version: int
-    index: int
-    term: int
+    index: LogPosition
+    term: LogPosition
     base_ms: int
     clock_ms: int
     digest: bytes

@@ -22,7 +22,7 @@ from holdfast.protocol.frames import SDK_HELD, UNREADABLE, QuotaShare, Totals, d
 from holdfast.protocol.levels import COORDINATING, HARDENED, NEWEST, REVOKING
 
 from .account import EndedHold
-from .base import NewerRelease
+from .base import LogPosition, NewerRelease
 from .client_table import bucket_of
 from .lock_table import LockTable
 from .request_ids import PastRequest
@@ -61,8 +61,8 @@ class Head(Row):
     """The header of a snapshot. The version must always remain the first field."""
 
     version: int
-    index: int
-    term: int
+    index: LogPosition
+    term: LogPosition
     base_ms: int
     clock_ms: int
     digest: bytes

@@ -85,6 +85,8 @@ def test_invalid_snapshot_leaves_state_unchanged() -> None:
         [good[1], good[0], *good[2:]],
         [encode([1, *head[1:]]), *good[1:]],
         [encode([head[0], "index", *head[2:]]), *good[1:]],
+        [encode([head[0], -9, *head[2:]]), *good[1:]],
+        [encode([*head[:2], 2**64 - 1, *head[3:]]), *good[1:]],
         [good[0], b"\x91" * 100_000, *good[2:]],
         [b"\x98" + good[0][1:] + b"\x91" * 100_000, *good[1:]],
     ]
