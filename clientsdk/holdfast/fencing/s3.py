@@ -208,8 +208,7 @@ def _refuse_old_token(key: str, token: int, pointer: _Pointer) -> None:
 
 
 def _claim(store: Any, bucket: str, key: str, token: int) -> _Pointer:
-    """Store the token in the pointer object without changing the content. Return a pointer that refers to that
-    content."""
+    """Store the token in the pointer object and return the new pointer. The user's data stays unchanged."""
     pointer = _read_pointer_to_replace(store, bucket, key, token)
     for _ in _attempts():
         if pointer.token == token:

@@ -199,9 +199,9 @@ class RateTokenCache:
         return min((account.waiting_since for account in accounts if account.waiting), default=now)
 
     def rows(self, everything: bool) -> list[Row]:
-        """Return the arguments of the next Redis call, one row per tenant, and treat the usage in them as reported.
+        """Return the arguments of the next Redis call, one row per tenant, and record that this usage has been sent.
 
-        The rows cover only the tenants that need a call urgently, unless ``everything`` is true.
+        Unless ``everything`` is true, the rows cover only the tenants whose tokens must be synchronized now.
         """
         now = self._clock()
         if everything:
