@@ -1,4 +1,4 @@
-"""What the programs for HTTP and gRPC share. They follow ``docs/reference/http.md`` and ``docs/reference/grpc.md`` and
+"""Shared code of the HTTP and gRPC programs. They follow ``docs/reference/http.md`` and ``docs/reference/grpc.md`` and
 use no SDK.
 
 SIGUSR1 after the end of the work sends a late copy of the acquire request.
