@@ -23,7 +23,8 @@ EVERYWHERE = (
     ),
     "tests/system/integration/test_certificates.py::test_up_with_tls_needs_no_other_setup",
 )
-S3_SERVER = ("moto[s3]", "flask-cors")
+STORES = ("moto[s3]", "flask-cors", "psycopg[binary]")
+"""The S3 server and the PostgreSQL driver that the fencing tests use."""
 
 
 def lowest() -> list[str]:
@@ -53,7 +54,7 @@ def test_git_install_without_compiler_works_with_oldest_dependencies(tmp_path: P
     wheels = ("--only-binary=:all:", "--no-binary=holdfast-locks,pysyncobj")
     package = f"holdfast-locks[server,s3] @ {url}"
     fresh.run(
-        fresh.bin / "pip", "install", "-q", *wheels, "-c", tmp_path / "lowest.txt", package, *TESTING, *S3_SERVER,
+        fresh.bin / "pip", "install", "-q", *wheels, "-c", tmp_path / "lowest.txt", package, *TESTING, *STORES,
         CC="/nonexistent/cc",
     )  # fmt: skip
     said = json.loads(fresh.serve())
