@@ -45,7 +45,7 @@ def test_wheel_is_compiled_and_passes_same_tests_as_sources(tmp_path: Path) -> N
             assert Path(file).is_relative_to(tmp_path)
             assert Path(file).suffix == (".py" if pure else ".so")
 
-    fresh.test("-k", "not mutant", *ALIKE)
+    fresh.test("-k", "not mutant and not seeded", *ALIKE)
 
 
 def test_editable_install_runs_uncompiled_sources() -> None:

@@ -151,13 +151,15 @@ for count in range(1, 100):
         shell.expect("ready")
         shell.process.send_signal(signal.SIGALRM)
         shell.expect("1 alarm")
-        for count in (2, 4):
+        for count in (2, 5):
             os.killpg(shell.process.pid, number)
             shell.expect(f"{count} direct")
-            shell.process.send_signal(signal.SIGALRM)  # a second copy would come before this
-            shell.expect(f"{count + 1} alarm")
+            # The first alarm may overtake the signal in a busy wrapper. A copy would come before the second alarm.
+            for later in (1, 2):
+                shell.process.send_signal(signal.SIGALRM)
+                shell.expect(f"{count + later} alarm")
         shell.process.send_signal(number)
-        shell.expect("6 forwarded")
+        shell.expect("8 forwarded")
 
 
 @pytest.mark.parametrize("prefix", ["", "setsid"])
