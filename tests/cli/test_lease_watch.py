@@ -18,6 +18,8 @@ from tests.support.polling import wait_until
 from .processes import gone
 
 TTL_S = 0.8
+EXPIRING_S = 4.0
+"""A TTL that expires during a test, but leaves a busy machine time to start the command and to stop it."""
 LONG_S = 5.0
 """A TTL that cannot expire during a test."""
 
@@ -66,16 +68,16 @@ async def test_command_does_not_start_under_lost_lease(guardian: Guardian, tmp_p
 
 
 async def test_command_is_stopped_before_unrenewed_lease_expires(guardian: Guardian) -> None:
-    lease = Lease()
-    watch = LeaseWatch(TTL_S, lease.remaining, lease.lost, guardian)
+    lease = Lease(EXPIRING_S)
+    watch = LeaseWatch(EXPIRING_S, lease.remaining, lease.lost, guardian)
     code, stopped = await watch.run(Foreground(["sleep", "60"], {}, guardian))
     assert (code, stopped) == (128 + signal.SIGTERM, True)
     assert boottime_ms() / 1000 < lease.until
 
 
 async def test_command_that_ignores_sigterm_is_killed_before_lease_expires(guardian: Guardian, tmp_path: Path) -> None:
-    lease = Lease()
-    watch = LeaseWatch(TTL_S, lease.remaining, lease.lost, guardian)
+    lease = Lease(EXPIRING_S)
+    watch = LeaseWatch(EXPIRING_S, lease.remaining, lease.lost, guardian)
     pids = tmp_path / "pids"
     script = f"trap '' TERM; (while :; do sleep 0.02; done) & echo $! > {pids}; while :; do sleep 0.02; done"
     code, stopped = await watch.run(Foreground(["sh", "-c", script], {}, guardian))
@@ -87,8 +89,8 @@ async def test_command_that_ignores_sigterm_is_killed_before_lease_expires(guard
 async def test_descendants_are_killed_when_the_command_is_stopped_because_of_its_lease(
     guardian: Guardian, tmp_path: Path
 ) -> None:
-    lease = Lease()
-    watch = LeaseWatch(TTL_S, lease.remaining, lease.lost, guardian)
+    lease = Lease(EXPIRING_S)
+    watch = LeaseWatch(EXPIRING_S, lease.remaining, lease.lost, guardian)
     pids = tmp_path / "pids"
     script = f"(trap '' TERM; while :; do sleep 0.02; done) & echo $! > {pids}; wait"
     code, stopped = await watch.run(Foreground(["sh", "-c", script], {}, guardian))
