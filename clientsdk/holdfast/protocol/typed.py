@@ -1,0 +1,86 @@
+"""Cleans and parses values as people type and save them: variables, paths, numbers and text files.
+
+Options, environment variables and configuration files all use these functions. Each parser raises ``ValueError`` with a
+message of the form "must be X, got Y", to which the caller prepends the name of the setting. Hosts are parsed in
+``addresses``, API keys in ``keys``, and durations and dates in ``durations``.
+"""
+
+from __future__ import annotations
+
+import codecs
+import os
+import re
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Final
+
+from .redact import has_key, quoted
+
+_BLANK: Final = re.compile(r"\A[\s\u200b\ufeff]+|(?<![\s\u200b\ufeff])[\s\u200b\ufeff]+\Z")
+_QUOTES: Final = ('""', "''", "``", "\u201c\u201d", "\u2018\u2019", "\u201e\u201c")
+_DIGITS_MAX: Final = 40
+
+
+def cleaned(text: str) -> str:
+    """Remove what editors, shells and env files leave around a value: whitespace, a byte-order mark and quotes."""
+    text = _BLANK.sub("", text)
+    while len(text) > 1 and text[0] + text[-1] in _QUOTES:
+        text = _BLANK.sub("", text[1:-1])
+    return text
+
+
+def variable(name: str, environment: Mapping[str, str] = os.environ) -> str:
+    """Return the cleaned value of an environment variable, or "" if it is unset or blank."""
+    return cleaned(environment.get(name, ""))
+
+
+def typed_path(text: str | os.PathLike[str], base: Path | None = None) -> Path:
+    """Parse a path, cleaning it and expanding ``~``. A relative path is joined to ``base`` if that is given.
+
+    A file that exists under the exact name is used as it is, however odd the name.
+    """
+    text = os.fspath(text)
+    if not cleaned(text):
+        raise ValueError("must be a path, got an empty string")
+    try:
+        if b"\0" in os.fsencode(text):
+            raise ValueError
+    except ValueError:
+        raise ValueError(f"must be a path that the file system can represent, got {quoted(text)}") from None
+    base = base or Path()
+    if not text.startswith("~") and os.path.lexists(base / text):
+        return base / text
+    text = cleaned(text)
+    if has_key(text):
+        raise ValueError("must be a path, got an API key")
+    if "-----BEGIN" in text:
+        raise ValueError("must be a path, got the contents of a PEM file")
+    expanded = os.path.expanduser(text)
+    if expanded.startswith("~") and not os.path.lexists(base / text):
+        raise ValueError(f"must be a path, got {quoted(text)}, whose home directory is unknown")
+    return base / expanded
+
+
+def typed_integer(text: str, least: int = 0, most: int = 2**63 - 1) -> int:
+    """Parse a decimal integer from ``least`` to ``most``."""
+    digits = cleaned(text)
+    try:
+        if len(digits) <= _DIGITS_MAX and least <= int(digits) <= most:
+            return int(digits)
+    except ValueError:
+        pass
+    raise ValueError(f"must be an integer from {least} to {most}, got {quoted(text)}")
+
+
+def file_text(data: bytes, errors: str = "strict") -> str:
+    """Decode a text file as UTF-8, or as UTF-16, which PowerShell's ``>`` writes. A byte-order mark is dropped.
+
+    Raises ``UnicodeDecodeError`` unless ``errors`` selects another error handler.
+    """
+    if data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
+        encoding = "utf-16"
+    elif b"\0" in data[:2]:
+        encoding = "utf-16-be" if data.startswith(b"\0") else "utf-16-le"
+    else:
+        encoding = "utf-8-sig"
+    return data.decode(encoding, errors)
