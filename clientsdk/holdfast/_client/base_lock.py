@@ -416,11 +416,21 @@ class BaseLock(Shared[Taker]):
             released, self._released_by_id = self._released_by_id, None
             await self._link.shielded(released)
         elif hold.state is HELD:
-            await self._release()
+            try:
+                await self._release()
+            except LockLost as loss:
+                self._note_late_loss(loss)
+                raise
         else:
             lost = self._not_held()
             self.let_go()
             raise lost
+
+    def _note_late_loss(self, loss: LockLost) -> None:
+        """Report a loss that the holder learned of only from the response to its release."""
+        if not self._awaits_release:  # else another thread has just reported it
+            self._link.log(logging.WARNING, "lost lock %r before its release: %s", loss.name, loss.reason.name)
+            self._notify_loss(loss.reason)
 
     def let_go(self) -> None:
         """Release a lost lock, so that the next holder need not wait until this holder's lease expires.
@@ -450,7 +460,8 @@ class BaseLock(Shared[Taker]):
             try:
                 await self._release()
             except LockLost as loss:
-                return loss  # the agent knew of the loss before this process
+                self._note_late_loss(loss)
+                return loss
             except (OutcomeUnknown, Rejected):
                 pass
             return None

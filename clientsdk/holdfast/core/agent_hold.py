@@ -423,10 +423,13 @@ class AgentHold:
         body = encode(release) if trace is None else self._traced(release, trace)
         error = await core.send_reliably(_RELEASE, body, core.timeout_ms, self)
         core.held.pop((self.name, token), None)  # Remove it only now: a restarted agent must reclaim it first.
+        error = None if error is None else self._as_loss(error, token)
         if self.token == token and self.state is RELEASING:
             self.state = IDLE
+            if isinstance(error, LockLost):
+                self.reason, self.text = error.reason, error.text
         if error is not None:
-            fail(waiter, self._as_loss(error, token))
+            fail(waiter, error)
         else:
             settle(waiter)
 

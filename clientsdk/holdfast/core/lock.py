@@ -35,6 +35,7 @@ from holdfast.protocol.limits import WAIT_MS_MAX
 
 from .batch import Batch
 from .client import ClientCore
+from .late_loss import TAKEN, LossQuery
 from .lease import ELSEWHERE_MS, NO_REASON, RELEASE, TICKETS, AbstractHold, Lease, reason_of
 from .refusals import refusal, share_pause_ms, too_old
 from .runtime import RETRY_MS_MAX, UNTIMED, Waiter, fail, settle
@@ -117,7 +118,7 @@ class Hold(AbstractHold):
         "_has_taken",
         "_listener",
         "_out_of_share",
-        "_until_ms",
+        "_released_from",
         "_wait_until_ms",
         "_waiter",
         "core",
@@ -179,9 +180,8 @@ class Hold(AbstractHold):
         self._batch: Batch | None = None
         """The batch that contains the acquire in flight."""
         self._waiter: Waiter | None = None
-        self._until_ms = 0.0
-        """The end of the lease. It is kept while the lock is being released, because retries of the release stop
-        then."""
+        self._released_from: LockLease | None = None
+        """The lease under which the lock was held. It is set only while the lock is being released."""
 
     @staticmethod
     def valid_in(core: ClientCore, name: str, token: int) -> list[Hold]:
@@ -719,7 +719,7 @@ class Hold(AbstractHold):
         assert self.lease is not None
         self.state = RELEASING
         self._waiter = waiter
-        self._until_ms = self.lease.until_ms
+        self._released_from = self.lease
         self._leave()
         self._send_release()
 
@@ -741,8 +741,23 @@ class Hold(AbstractHold):
             listener.hold_lost(Reason.RELEASED, "")
 
     def _release_answered(self, status: int) -> None:
-        if status == MOVED:
+        if status == OK:
+            self._released()
+        elif status == MOVED:
             self.core.repeat_after(ELSEWHERE_MS, self._release_again)
+        elif status == Status.NOT_HELD and self._waiter is not None and self._released_from is not None:
+            LossQuery(self.group, self.name, self._released_from.number, self.token, self._released_too_late)
+        else:
+            self._released()
+
+    def _released_too_late(self, reason: Reason, text: str) -> None:
+        """Finish the release of a hold that had already ended, and report a loss if the lock had been taken."""
+        assert self._released_from is not None
+        # A session may have seen and acknowledged the loss in the meantime, and then the group no longer lists it.
+        reason, text = self._released_from.loss_of(self.token, self.seq) or (reason, text)
+        if reason in TAKEN:
+            self.reason, self.text = reason, text
+            self._released(LockLost(self.name, self.token, reason, text))
         else:
             self._released()
 
@@ -753,18 +768,23 @@ class Hold(AbstractHold):
             self.core.repeat_after(RETRY_MS_MAX, self._release_again)
 
     def _release_again(self) -> None:
-        if self.core.closed or self.core.clock() >= self._until_ms:
+        assert self._released_from is not None
+        if self.core.closed or self.core.clock() >= self._released_from.until_ms:
             self._released()
         else:
             self.group = self.core.group_of(self.name)
             self._send_release()
 
-    def _released(self) -> None:
+    def _released(self, loss: LockLost | None = None) -> None:
         """Finish the release, because the group has responded or the lease has expired."""
         assert self.state is RELEASING
         self.state = IDLE
+        self._released_from = None
         waiter, self._waiter = self._waiter, None
-        settle(waiter)
+        if loss is None:
+            settle(waiter)
+        else:
+            fail(waiter, loss)
 
 
 class PlainLease(LockLease):

@@ -7,7 +7,6 @@ Requests that do not queue (tries) cannot deadlock, and are sent in parallel.
 
 from __future__ import annotations
 
-import contextlib
 import reprlib
 from collections.abc import Iterable
 from functools import partial
@@ -221,15 +220,24 @@ class LockSetSteps(RecipeSteps):
     async def give_up(self) -> None:
         releases = self._release_others()
         await super().give_up()
-        for release in releases:
-            await release.outcome()
+        try:
+            for release in releases:
+                await release.outcome()
+        except LockLost as loss:
+            self._note_late_loss(loss)
+            raise
 
     async def leave(self, *, lost_for_certain: bool = False) -> LockLost | NotHeld | None:
         releases = self._release_others()
         lost = await super().leave(lost_for_certain=lost_for_certain)
         for release in releases if lost is None else ():
-            with contextlib.suppress(OutcomeUnknown, Rejected):
+            try:
                 await release.outcome()
+            except LockLost as loss:
+                self._note_late_loss(loss)
+                return loss
+            except (OutcomeUnknown, Rejected):
+                pass
         return lost
 
     def let_go(self) -> None:
