@@ -206,6 +206,11 @@ class BaseMachine(ABC):
     @abstractmethod
     def backlog(self) -> bool: ...
 
+    @property
+    @abstractmethod
+    def is_timing(self) -> bool:
+        """Whether the group clock is measuring a period whose end callers can observe, such as a lease or a wait."""
+
     @abstractmethod
     def export(self) -> Iterator[bytes]: ...
 

@@ -16,7 +16,7 @@ from .rows import (
     Session,
     Tenant,
 )
-from .timers import GroupTimers
+from .timers import NEVER, GroupTimers
 
 CLIENT_BUCKETS: Final = 256
 
@@ -92,6 +92,14 @@ class ClientTable:
         del self.tenants[tenant.number]
         self.sessions.pop(tenant.number, None)
         self.noteworthy.discard(tenant.number)
+
+    def has_deadlines(self) -> bool:
+        """Return whether a tenant that still exists has any deadline other than the removal of an idle client."""
+        for tenant in self.tenants.values():
+            timers = tenant.timers
+            if timers.quiet_until < NEVER and not tenant.is_gone and timers.count() > tenant.clients:
+                return True
+        return False
 
     def note_refusal(self, tenant: Tenant, resource: int) -> None:
         """Count a request that exceeded the tenant's share of ``resource``, so that the balancer can move quota

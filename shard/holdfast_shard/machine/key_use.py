@@ -49,6 +49,8 @@ class KeyUse:
         """The sequence number of each router's latest report. The router that has gone longest without reporting comes
         first."""
         self._rows: dict[int, _Row] = {}
+        self.rates_until_ms = 0
+        """The group clock time by which all reported rates have expired. Not replicated."""
 
     def add(self, report: RouterReport, tenants: Mapping[int, Tenant], clock_ms: int) -> None:
         """Add a router's report. A duplicate report is ignored."""
@@ -71,7 +73,8 @@ class KeyUse:
         valid = [keys.pop(key.id) for key in tenant.keys if key.id in keys]
         revoked = sorted(keys.values(), key=attrgetter("last_used_ms"))[-REVOKED_KEYS_MAX:]
         rates = {each: rate for each, rate in row.rates.items() if rate[1] > clock_ms and each in self._reporters}
-        rates[router] = (part.rate, clock_ms + RATE_VALID_MS)
+        self.rates_until_ms = clock_ms + RATE_VALID_MS
+        rates[router] = (part.rate, self.rates_until_ms)
         self._rows[part.tenant] = _Row(part.tenant, counts, valid + revoked, rates)
 
     def remove(self, tenant: int) -> None:
@@ -93,6 +96,8 @@ class KeyUse:
         found = cls()
         found._reporters = _decode_reporters(reporters)
         found._rows = {row.tenant: row for row in map(_decode_row, rows)}
+        rates = (rate for row in found._rows.values() for rate in row.rates.values())
+        found.rates_until_ms = max((until_ms for _, until_ms in rates), default=0)
         return found
 
 

@@ -129,6 +129,10 @@ class LockMachine(BaseMachine):
             return True
         return lock_table.timers.has_due(lock_table.clock)
 
+    @property
+    def is_timing(self) -> bool:
+        return self._lock_table.has_deadlines()
+
     def work_of(self, number: int) -> int:
         """Return how many rows this replica has expired, freed, dequeued or examined for a tenant.
 

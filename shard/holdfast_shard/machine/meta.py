@@ -121,6 +121,10 @@ class MetaMachine(BaseMachine):
     def backlog(self) -> bool:
         return False
 
+    @property
+    def is_timing(self) -> bool:
+        return self.clock_ms < self._key_use.rates_until_ms
+
     def _batch(self, stamped: Stamped) -> Answers:
         batch = stamped.batch
         if not whole(stamped) or stamped.tenant != 0:

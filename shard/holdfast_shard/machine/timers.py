@@ -141,6 +141,18 @@ class Timers(Timed):
             self.next_due()
         return self.quiet_until <= clock
 
+    def count(self) -> int:
+        """Return the number of items that have a deadline. Items that are scheduled for ``NEVER`` do not count."""
+        count = 0
+        for at, bucket in enumerate(self._buckets):
+            if bucket.last_due < NEVER:
+                count += len(bucket.items)
+            elif at and bucket.first_due >= NEVER:
+                break
+            else:
+                count += sum(item.due_key()[0] < NEVER for item in bucket.items)
+        return count
+
     def take(self, clock: int, limit: int) -> list[tuple[Key, Timed]]:
         """Remove and return up to ``limit`` items that are due at ``clock``, in the order of their keys."""
         taken: list[tuple[Key, Timed]] = []

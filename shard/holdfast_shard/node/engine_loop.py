@@ -119,6 +119,19 @@ class EngineLoop:
             self._scheduled = True
             self._turn_end.put_off(self._turn)
 
+    def tick(self) -> None:
+        """Write the time to the log of each group that this node leads. Call this before a graceful shutdown."""
+        if self._stopped or self.host.halted:
+            return
+        now = self._now()
+        try:
+            for service in self.services.values():
+                service.tick(now)
+        except Exception as error:  # noqa: BLE001 - a disk failure is fatal for the node
+            self.stop()
+            self._on_fatal(error)
+        self.wake()
+
     def _turn(self) -> None:
         self._scheduled = False
         if self._stopped:

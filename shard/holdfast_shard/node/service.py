@@ -41,6 +41,17 @@ PENDING_REQUESTS_MAX = 16_384
 PENDING_RETRY_MS = 100
 """The retry delay after an overload. It is the time that a full queue takes to drain on the slowest supported disk."""
 
+TICK_S = 1.0
+"""The interval at which the leader of an idle group writes an empty entry while the group has deadlines.
+
+The next leader resumes the group clock from the last entry, so the time since that entry is added to every deadline.
+"""
+EARLY_TICK_S = 0.25
+"""The interval for ``EARLY_MS`` after a change of leader, so that several changes in a row lose little time."""
+EARLY_MS = 10_000
+TICK_GAP_MIN_S = 0.1
+"""The shortest time between an entry and the next tick. A busy group therefore writes no ticks."""
+
 READ_RETRY_MS = 100
 _NO_ANSWERS = encode([])
 
@@ -100,6 +111,18 @@ class GroupRequest(msgspec.Struct, frozen=True):
 def _shortest_wait_s(time_left_ms: Sequence[int]) -> float:
     """Return the shortest of the time limits in seconds. Zero means no limit; return infinity if there is none."""
     return min(filter(None, time_left_ms), default=inf) / 1000
+
+
+def _tick_in_ms(machine: Machine, reading_ms: int, now: float) -> int:
+    """Return the milliseconds until the next tick of a group whose clock would read ``reading_ms`` at ``now``.
+
+    Ticks fall on multiples of the interval, so that one sync covers the ticks of all groups that a node leads.
+    """
+    is_early = machine.base_ms > 0 and machine.clock_ms - machine.base_ms < EARLY_MS
+    interval_s = EARLY_TICK_S if is_early else TICK_S
+    last_entry_at = now - (reading_ms - machine.clock_ms) / 1000
+    at = ceil((last_entry_at + TICK_GAP_MIN_S) / interval_s) * interval_s
+    return max(ceil((at - now) * 1000), 0)
 
 
 class _ClientOf(msgspec.Struct, array_like=True, gc=False):
@@ -210,7 +233,7 @@ class GroupService:
         """The time of this group's next turn, in seconds on the engine loop's clock. A change in the replica's state
         makes the turn due earlier."""
         self._quiet_until = (0, 0.0)
-        """A cached lower bound for the group's next expiry, as (group clock reading, engine loop time)."""
+        """A cached lower bound for the next expiry or tick, as (group clock reading, engine loop time)."""
         self.replies: list[Reply] = []
         self.events: list[Event] = []
 
@@ -384,18 +407,30 @@ class GroupService:
         return notices
 
     def due_in_ms(self, now: float) -> int | None:
-        """Return the milliseconds until the group's next deadline, or None if it has no deadlines."""
+        """Return the milliseconds until the group's next deadline or tick, or None if it has neither."""
         reading, moment = self._quiet_until
-        if now < moment and reading <= self.machine.timers.quiet_until:
+        machine = self.machine
+        if now < moment and reading <= machine.timers.quiet_until:
             # Use the cached bound. Most new deadlines are later than the earliest existing one.
-            return ceil((moment - now) * 1000) if moment < inf else None
-        due = self.machine.due_ms()
-        if due is None:
-            self._quiet_until = self.machine.timers.quiet_until, inf
+            return ceil((moment - now) * 1000)
+        due = machine.due_ms()
+        if due is None and not machine.is_timing:
             return None
-        wait_ms = max(due - self.machine.reading_ms(self._replica.elapsed_ms(now)), 0)
-        self._quiet_until = due, now + wait_ms / 1000
+        reading = machine.reading_ms(self._replica.elapsed_ms(now))
+        wait_ms = _tick_in_ms(machine, reading, now)
+        if due is not None:
+            # This check visits the tenants, so it waits until a tick is due. Its result holds only until the next
+            # entry and is not cached.
+            if not wait_ms and not machine.is_timing:
+                return max(due - reading, 0)
+            wait_ms = min(wait_ms, max(due - reading, 0))
+        self._quiet_until = reading + wait_ms, now + wait_ms / 1000
         return wait_ms
+
+    def tick(self, now: float) -> None:
+        """Propose an entry now if this replica leads a group with deadlines, so that the next leader loses no time."""
+        if self._replica.proposes and not self._in_flight and self.machine.is_timing:
+            self._close_entry(now)
 
     def _awaited(self, group_request: GroupRequest, now: float) -> GroupRequest | None:
         """Drop the expired batches of a request and return the rest. If none remain, reply and return None."""

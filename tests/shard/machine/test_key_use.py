@@ -72,6 +72,18 @@ def test_rate_is_sum_over_routers_that_still_report() -> None:
     assert meta.read().rate == 10
 
 
+def test_meta_group_keeps_time_until_the_last_rate_has_expired_even_after_a_restore() -> None:
+    meta, restored = Meta(), Meta()
+    assert not meta.machine.is_timing
+    meta.report(1)
+    restored.machine.restore(meta.machine.export())
+    for machine in (meta.machine, restored.machine):
+        for elapsed_ms in (RATE_VALID_MS - 1, RATE_VALID_MS):
+            assert machine.is_timing
+            machine.apply(machine.applied_index + 1, 1, build_entry(1, elapsed_ms, []))
+        assert not machine.is_timing
+
+
 def test_total_counts_all_use_although_only_the_latest_addresses_and_revoked_keys_are_kept() -> None:
     meta = Meta()
     for seq in range(1, 21):
