@@ -7,7 +7,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator
 from heapq import nlargest
-from pathlib import Path
 from typing import Any, Final
 
 from opentelemetry.metrics import Observation
@@ -16,6 +15,7 @@ from holdfast.protocol.errors import Code
 from holdfast.protocol.limits import TENANTS_MAX
 from holdfast.protocol.messages import Msg
 from holdfast.protocol.tenants import Tenant
+from holdfast.servers.expiry import Source
 from holdfast.servers.telemetry.metrics import Instruments, Observe, Observed, single
 
 from .admission.limiter import RateLimiter
@@ -45,7 +45,7 @@ class Metrics:
         connections: Returns the number of open SDK connections.
         nodes: Returns whether each node is connected.
         usage: Returns a tenant's current usage, or None while it is unknown.
-        certificates: Returns the certificate files in use.
+        certificates: Returns the certificates in force.
     """
 
     def __init__(
@@ -57,7 +57,7 @@ class Metrics:
         *,
         nodes: Callable[[], dict[int, bool]],
         usage: Callable[[int], Amounts | None],
-        certificates: Callable[[], Iterable[Path]],
+        certificates: Callable[[], Iterable[Source]],
     ) -> None:
         self._limiter = limiter
         self._directory = directory

@@ -22,7 +22,7 @@ from holdfast.protocol.messages import Beat, GroupRole, MetaDelta, MetaRecord, M
 from holdfast.protocol.signing import signing_key
 from holdfast.protocol.tls import Certificates, TlsFiles, watch_certificates
 from holdfast.servers.connections import Acceptor
-from holdfast.servers.expiry import certificate_ends
+from holdfast.servers.expiry import certificate_status
 from holdfast.servers.formation import FormationFile
 from holdfast.servers.telemetry.histogram import percentiles_ms
 from holdfast.servers.telemetry.metrics import Instruments
@@ -164,7 +164,7 @@ class Router:
             lambda: len(self._listener),
             nodes=self._node_connections.up,
             usage=self._console.activity.used,
-            certificates=self._certificates.files,
+            certificates=self._certificates.loaded,
         ).instruments
         durations, counts = self.tracer.durations, self.tracer.counts
         instruments.histogram(
@@ -254,8 +254,10 @@ class Router:
         """Whether the router can serve all requests, which needs a reachable meta group and a leader in every group."""
         return self.directory.is_fresh and self._groups.led
 
-    async def listen_grpc(self, host: str, port: int, tls: TlsFiles | None) -> None:
+    async def listen_grpc(self, host: str, port: int, tls: Certificates | TlsFiles | None) -> None:
         """Open the gRPC port. Raise ``OSError`` if the port is in use."""
+        tls = Certificates(tls) if isinstance(tls, TlsFiles) else tls
+        self._certificates.add(tls)
         self.grpc = GrpcServer(self.operations, self.directory, lambda: self.ready, self.tracer)
         await self.grpc.listen(host, port, tls)
 
@@ -326,7 +328,7 @@ class Router:
             ),
             "table_version": self._table_version,
             "loop_late_ms": percentiles_ms(self._instruments.loop_watch.recent) if self._instruments else None,
-            "certificates": {str(file): end.timestamp() for file, end in certificate_ends(self._certificates.files())},
+            **certificate_status(self._certificates.loaded()),
             "admission": self.limiter.status(),
             "leaders": {str(group): leader for group, leader in self._groups.leaders.items()},
         }
@@ -428,6 +430,10 @@ class CertificateWatch:
     def add(self, tls: Certificates | None) -> None:
         if tls is not None and tls not in self._certificates:
             self._certificates.append(tls)
+
+    def loaded(self) -> list[Certificates]:
+        """Return the certificates of all ports and links."""
+        return self._certificates
 
     def files(self) -> set[Path]:
         """Return the paths of all certificate files in use."""

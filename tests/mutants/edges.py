@@ -9,7 +9,7 @@ import msgspec
 from holdfast.protocol import tls
 from holdfast.protocol.stream import Connection
 from holdfast.protocol.tenants import KeyRole, Principal
-from holdfast.protocol.tls import TlsFiles
+from holdfast.protocol.tls import Material
 from holdfast.servers.connections import FailedLogins
 from holdfast_router.meta.directory import Directory
 from holdfast_shard.node.listener import Listener
@@ -36,13 +36,13 @@ def _first_tenant(self: Directory, text: str, address: str = "") -> Principal:
     return msgspec.structs.replace(_AUTHENTICATE(self, text, address), tenant=1)
 
 
-def _any_name_will_do(files: TlsFiles) -> ssl.SSLContext:
-    context = _DIALLING(files)
+def _any_name_will_do(material: Material) -> ssl.SSLContext:
+    context = _DIALLING(material)
     context.check_hostname = False
     return context
 
 
-_AUTHENTICATE, _DIALLING = Directory.authenticate, tls.dialling_context
+_AUTHENTICATE, _DIALLING = Directory.authenticate, tls._dialling
 _NOBODY = Principal(1, "", KeyRole.ADMIN)
 
 MUTANTS = (
@@ -64,7 +64,7 @@ MUTANTS = (
     ),
     Mutant(
         "the name in a server's certificate not looked at", Promise.APART,
-        patch(tls, "dialling_context", _any_name_will_do), (_TLS,),
+        patch(tls, "_dialling", _any_name_will_do), (_TLS,),
     ),
     Mutant(
         "any number of wrong keys from one address", Promise.COUNTED,

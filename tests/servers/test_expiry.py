@@ -27,7 +27,7 @@ async def test_certificate_expiring_within_30_days_is_logged(tmp_path: Path, cap
     (tmp_path / "odd.pem").write_text("no certificate")
     files += [tmp_path / "odd.pem", tmp_path / "missing.pem"]
     task = asyncio.create_task(warn_of_expiry([*files, None], logging.getLogger("a")))
-    while len(caplog.records) < 2:
+    while len(caplog.records) < 2 and not task.done():
         await asyncio.sleep(0.01)
     task.cancel()
     told = {(Path(record.__dict__["file"]).stem, record.levelname) for record in caplog.records}

@@ -52,6 +52,7 @@ from holdfast.protocol.frames import Kind, LockPage, LockView, Options, Reason, 
 from holdfast.protocol.limits import LIST_PAGE_MAX
 from holdfast.protocol.lockid import parse_lock_id
 from holdfast.protocol.names import check_name
+from holdfast.protocol.tls import Trust
 
 if TYPE_CHECKING:
     from holdfast.otel import Telemetry
@@ -936,6 +937,5 @@ def way_to_service(url: str | None, api_key: str | None, timeout: Seconds, tls: 
         address = replace(address, agent="")
     if tls is not None and not address.tls:
         raise InvalidArgument("url must begin with holdfasts:// when tls is passed, got holdfast://")
-    if tls is None and authority:
-        tls = ssl.create_default_context(cafile=authority)
-    return address, key, timeout_s, tls
+    # Resolve the CA file now, so that a forked child or a second connection follows the same file.
+    return address, key, timeout_s, Trust(tls or authority) if address.tls else None

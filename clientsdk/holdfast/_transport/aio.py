@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import socket
-import ssl
 import sys
 import weakref
 from collections.abc import Awaitable, Callable, Coroutine
@@ -26,6 +25,7 @@ from holdfast.errors import BadMessage, HoldfastError, Unavailable
 from holdfast.protocol.frames import UNREADABLE
 from holdfast.protocol.messages import Msg
 from holdfast.protocol.stream import Connection, open_connection, turn_end
+from holdfast.protocol.tls import ClientTls
 
 T = TypeVar("T")
 
@@ -47,7 +47,7 @@ class Link(Connector):
         address: Address,
         api_key: str,
         timeout_s: float,
-        tls: ssl.SSLContext | None,
+        tls: ClientTls,
         *,
         clock_ms: Callable[[], float] = boottime_ms,
         wall: Callable[[], float] = wall_ms,
@@ -264,7 +264,7 @@ class Link(Connector):
         greeted = self._greeted = self.loop.create_future()
         async with asyncio.timeout(limit_s):
             connection = await open_connection(
-                lambda: Connection(self._message, self._closed), address, port, self._tls, host
+                lambda: Connection(self._message, self._closed), address, port, self._context(), host
             )
             self._connection = connection
             self.send = connection.send

@@ -32,7 +32,7 @@ from holdfast.errors import (
 from holdfast.protocol.frames import Kind, Options, encode
 from holdfast.protocol.limits import PROTOCOL_VERSION
 from holdfast.protocol.messages import Hello, Msg, Role, Welcome, decode_refusal, decode_welcome
-from holdfast.protocol.tls import CA_VARIABLE, client_context
+from holdfast.protocol.tls import CA_VARIABLE, ClientTls, trust_of
 
 if TYPE_CHECKING:
     from holdfast._transport.origins import Origin
@@ -52,6 +52,8 @@ FAREWELL_S: Final = 1.0
 FAREWELL_LOOK_S: Final = 0.001
 
 T = TypeVar("T")
+_OUTSIDE_VALIDITY: Final = (9, 10)
+"""OpenSSL's verification codes for a certificate that is not yet valid or has expired."""
 
 log = logging.getLogger("holdfast")
 
@@ -68,13 +70,13 @@ class Connector:
         address: Address,
         api_key: str,
         timeout_s: float,
-        tls: ssl.SSLContext | None,
+        tls: ClientTls,
         clock_ms: Callable[[], float],
         wall: Callable[[], float],
         rng: Random | None,
     ) -> None:
         notice_end()
-        self._tls = (tls or client_context()) if address.tls else None
+        self._tls = trust_of(tls) if address.tls else None
         self._check_confinement = partial(confinement.check, address, api_key)
         self._timeout_s = timeout_s
         self._clock_ms = clock_ms
@@ -291,6 +293,10 @@ class Connector:
                 if not left:
                     raise
 
+    def _context(self) -> ssl.SSLContext | None:
+        """Return the TLS context for a new connection. It trusts the CAs that the CA file contains now."""
+        return self._tls.current() if self._tls is not None else None
+
     def _refused_for_good(self, error: HoldfastError) -> None:
         self.core.trouble = str(error)
         self._refusal = error
@@ -334,10 +340,12 @@ class Connector:
     def _why(self, error: Exception) -> str:
         """Describe a connection error, and point to TLS if that is the likely cause."""
         if isinstance(error, ssl.SSLCertVerificationError):
-            return (
-                f"TLS: the router's certificate cannot be verified: {error.verify_message} "
-                f"(set {CA_VARIABLE} to the CA's certificate file, or pass an SSLContext that trusts it as tls=)"
-            )
+            fix = f"set {CA_VARIABLE} to the CA's certificate file, or pass an SSLContext that trusts it as tls="
+            if error.verify_code in _OUTSIDE_VALIDITY:
+                fix = "renew the certificate, or correct this machine's clock"
+            elif self._tls is not None and self._tls.trouble:
+                fix = self._tls.trouble
+            return f"TLS: the router's certificate cannot be verified: {error.verify_message} ({fix})"
         tls = self._tls is not None
         # A router without TLS may simply close the connection, even before its error message has been read.
         hung_up = isinstance(error, ConnectionError) and not isinstance(error, ConnectionRefusedError)

@@ -14,7 +14,6 @@ import asyncio
 import contextlib
 import logging
 import select
-import ssl
 import threading
 from collections import deque
 from collections.abc import Callable, Coroutine, Generator, Iterable
@@ -45,6 +44,7 @@ from holdfast.core.runtime import settle
 from holdfast.errors import BadMessage, ClientClosed, HoldfastError, OutcomeUnknown
 from holdfast.protocol.frames import UNREADABLE
 from holdfast.protocol.messages import Msg, Welcome
+from holdfast.protocol.tls import ClientTls
 
 LOOK_S: Final = 0.02
 """How long the program must make no calls before the keeper thread takes over reading the socket."""
@@ -192,7 +192,7 @@ class BlockingLink(Connector):
         address: Address,
         api_key: str,
         timeout_s: float,
-        tls: ssl.SSLContext | None,
+        tls: ClientTls,
         *,
         clock_ms: Callable[[], float] = boottime_ms,
         wall: Callable[[], float] = wall_ms,
@@ -495,7 +495,7 @@ class BlockingLink(Connector):
         return addresses_within(host, port, limit_s)
 
     async def _greet(self, address: str, port: int, host: str, limit_s: float) -> None:
-        connection = BlockingConnection(address, port, host, self._tls, limit_s)
+        connection = BlockingConnection(address, port, host, self._context(), limit_s)
         try:
             connection.send(Msg.HELLO, 0, 1, self._hello)
             connection.flush()

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import ssl
 import weakref
 from collections.abc import Callable
 from itertools import count
 from typing import TYPE_CHECKING, Any, ClassVar, Final, Protocol
 
 from holdfast._transport.url import Address
+from holdfast.protocol.tls import ClientTls, Trust
 
 from . import confinement
 from .confinement import Confinement
@@ -16,8 +16,8 @@ from .confinement import Confinement
 if TYPE_CHECKING:
     from holdfast.otel import Telemetry
 
-Way = tuple[Address, str, float, ssl.SSLContext | None]
-"""The settings of a connection: the address, the API key, the timeout in seconds and the TLS context."""
+Way = tuple[Address, str, float, ClientTls]
+"""The settings of a connection: the address, the API key, the timeout in seconds and the TLS settings."""
 
 _numbers: Final = count()
 _origins: Final[weakref.WeakValueDictionary[int, Origin]] = weakref.WeakValueDictionary()
@@ -72,5 +72,5 @@ def confined(way: Way, rule: Confinement | None) -> Way:
 
 def way_within(rule: Confinement, timeout_s: float) -> Way:
     """Return the connection settings of the test's own cluster."""
-    tls = ssl.create_default_context(cafile=rule.authority) if rule.authority else None
+    tls = Trust(rule.authority) if rule.authority else None
     return rule.address, rule.api_key, timeout_s, tls

@@ -8,7 +8,6 @@ import logging
 import os
 import secrets
 import socket
-import ssl
 import time
 from collections import Counter
 from collections.abc import Hashable, Mapping
@@ -43,7 +42,7 @@ from holdfast.protocol.limits import (
 )
 from holdfast.protocol.messages import Hello, Msg, Role, Welcome, decode_hello, decode_refusal
 from holdfast.protocol.stream import HEADER_BYTES, Connection, Splitter, pack
-from holdfast.protocol.tls import client_context
+from holdfast.protocol.tls import ClientTls, trust_of
 from holdfast.servers.connections import HELLO_TIMEOUT_S, Acceptor, AddressLimit, FailedLogins
 
 from .callers import Caller, CallerEnded, caller_of, is_memory_gone, memory_of, pidfd_of
@@ -95,17 +94,18 @@ class AgentServer:
         address: Address,
         key_files: Mapping[int, str],
         settings: Settings = DEFAULTS,
-        tls: ssl.SSLContext | None = None,
+        tls: ClientTls = None,
     ) -> None:
         self._address = address
         self._settings = settings
-        self._tls = (tls or client_context()) if address.tls else None
+        self.trust = trust_of(tls) if address.tls else None
+        """The CAs by which routers are verified, or None without TLS."""
         self._key_files = key_files
         self._loop = asyncio.get_running_loop()
         self._acceptor = Acceptor(partial(Door, self), tls=None, on_failed=lambda address, why: None)
         self._limit = AddressLimit(CONNECTIONS_MAX, CONNECTIONS_PER_ADDRESS_MAX)
         self._failed_logins = FailedLogins(self._loop.time, WRONG_KEYS_BURST, WRONG_KEYS_EVERY_S)
-        self._routers = Routers(address, self._tls)
+        self._routers = Routers(address, self.trust)
         self._links: dict[str, KeyLink] = {}
         self._idle_timers: dict[str, asyncio.TimerHandle] = {}
         """The timers that close unused router connections, by API key."""
@@ -194,7 +194,7 @@ class AgentServer:
     async def resume(self, saved: SavedAgent) -> None:
         """Restore the state of the previous run. Call this before :meth:`serve`."""
         self.agent.instance = saved.instance
-        links = [KeyLink(self._address, key.key, self._tls, self._settings) for key in saved.keys]
+        links = [KeyLink(self._address, key.key, self.trust, self._settings) for key in saved.keys]
         connections = [
             [await self._resumed(each, caller, links[caller.key]) for each in caller.connections]
             for caller in saved.callers
@@ -410,7 +410,7 @@ class AgentServer:
         if found is None:
             if len(self._links) >= KEYS_MAX:
                 raise Overloaded(f"too many API keys are in use on this machine (limit: {KEYS_MAX})", 1000)
-            found = self._links[key] = KeyLink(self._address, key, self._tls, self._settings)
+            found = self._links[key] = KeyLink(self._address, key, self.trust, self._settings)
         return found
 
     def _expect_use(self, key: str) -> None:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import ssl
 from collections.abc import Callable
 from typing import Final, cast
 
@@ -13,6 +12,7 @@ from holdfast._transport.url import Address
 from holdfast.errors import Unavailable
 from holdfast.protocol.limits import CLOSING_S
 from holdfast.protocol.stream import notice_silence, open_connection
+from holdfast.protocol.tls import Trust
 
 
 class End(asyncio.Protocol):
@@ -59,7 +59,7 @@ class End(asyncio.Protocol):
 class Routers:
     """Connects tunnels to the first router that is reachable."""
 
-    def __init__(self, address: Address, tls: ssl.SSLContext | None) -> None:
+    def __init__(self, address: Address, tls: Trust | None) -> None:
         self._hosts: Final = list(address.hosts)
         """The router addresses, in the order in which they will be tried."""
         self._tls = tls
@@ -82,9 +82,10 @@ class Routers:
 
     async def _connect(self, end: End, host: str, port: int) -> None:
         addresses = await addresses_of(host, port)
+        context = self._tls.current() if self._tls is not None else None
         for left, address in zip(range(len(addresses) - 1, -1, -1), addresses, strict=True):
             try:
-                await open_connection(lambda: end, address, port, self._tls, host)
+                await open_connection(lambda: end, address, port, context, host)
             except OSError:
                 if not left:
                     raise

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import ssl
 from collections.abc import Callable
 from typing import Any, Final
 
@@ -11,6 +10,7 @@ from holdfast._transport.aio import Link
 from holdfast._transport.url import Address
 from holdfast.errors import HoldfastError
 from holdfast.protocol.messages import Welcome
+from holdfast.protocol.tls import ClientTls
 
 from .key_client import DEFAULTS, Settings, Upstream
 
@@ -73,7 +73,7 @@ class KeyLink(Link):
         self,
         address: Address,
         api_key: str,
-        tls: ssl.SSLContext | None,
+        tls: ClientTls,
         settings: Settings = DEFAULTS,
         **surroundings: Any,
     ) -> None:

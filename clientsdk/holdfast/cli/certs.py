@@ -2,15 +2,19 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from pathlib import Path
-from typing import Annotated
+from typing import Annotated, TypeVar
 
 import msgspec
 import typer
 
 from holdfast.protocol.frames import UNREADABLE
+from holdfast.protocol.typed import file_text, typed_path
 
 from .exits import Exit, Stop
+
+_T = TypeVar("_T")
 
 
 class _Node(msgspec.Struct, array_like=True):
@@ -42,14 +46,32 @@ def certs(
     a safe place. docs/operations/tls.md lists the requirements for certificates from another CA.
     """
     try:
-        from holdfast.cluster.certificates import AuthorityUnusable, make_certificates  # noqa: PLC0415 - see the error
+        from holdfast.cluster.certificates import (  # noqa: PLC0415 - see the error
+            AuthorityUnusable,
+            certificate_host,
+            make_certificates,
+        )
     except ImportError:
         raise Stop(Exit.CONFIG, "cryptography is not installed here: pip install 'holdfast-locks[server]'") from None
+    hosts = [_parsed("--host", certificate_host, each) for each in host or ()]
+    formation, out = _parsed("--formation", typed_path, formation), _parsed("--out", typed_path, out)
     try:
-        found = msgspec.json.decode(formation.read_bytes(), type=_Formation)
-        made = make_certificates(out, found.cluster, [node.node for node in found.nodes], hosts=host or (), days=days)
-    except (OSError, *UNREADABLE, AuthorityUnusable) as error:
+        found = msgspec.json.decode(file_text(formation.read_bytes()), type=_Formation)
+    except OSError as error:
+        raise Stop(Exit.CONFIG, f"cannot create certificates: cannot read {formation}: {error.strerror}") from None
+    except (*UNREADABLE, UnicodeError) as error:
+        raise Stop(Exit.CONFIG, f"cannot create certificates: {formation} is not a formation file: {error}") from None
+    try:
+        made = make_certificates(out, found.cluster, [node.node for node in found.nodes], hosts=hosts, days=days)
+    except (OSError, ValueError, AuthorityUnusable) as error:
         raise Stop(Exit.CONFIG, f"cannot create certificates: {error}") from None
     for path in made:
         print(path)
     return Exit.OK
+
+
+def _parsed(option: str, parse: Callable[[str], _T], value: Path | str) -> _T:
+    try:
+        return parse(str(value))
+    except ValueError as error:
+        raise Stop(Exit.USAGE, f"{option} {error}") from None

@@ -14,11 +14,14 @@ from pathlib import Path
 from typing import Final
 
 from cryptography import x509
+from cryptography.exceptions import UnsupportedAlgorithm
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
-from holdfast.protocol.tls import node_name, router_name
+from holdfast.protocol._pem import certificates_in, key_in, read_file
+from holdfast.protocol.addresses import typed_host
+from holdfast.protocol.tls import TlsUnusable, node_name, router_name
 
 AUTHORITY: Final = "authority"
 AUTHORITY_DAYS: Final = 3650
@@ -58,7 +61,9 @@ def make_certificates(
     Raises:
         AuthorityUnusable: The existing CA files are invalid.
         OSError: A file cannot be written.
+        ValueError: A host is neither a host name nor an IP address.
     """
+    hosts = [certificate_host(host) for host in hosts]
     directory.mkdir(mode=0o700, parents=True, exist_ok=True)
     signer = _authority(directory, cluster)
     both = [ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH]
@@ -98,23 +103,44 @@ def _authority(directory: Path, cluster: str) -> _Signer:
 
 
 def _read_authority(certificate: Path, key: Path) -> _Signer:
+    """Load the CA. Its file may contain other CAs too, as it does during a change of CA."""
     try:
-        signed = x509.load_pem_x509_certificate(certificate.read_bytes())
-        secret = serialization.load_pem_private_key(key.read_bytes(), None)
-    except (OSError, ValueError, TypeError) as error:
+        found = certificates_in("CA file", certificate, read_file("CA file", certificate))
+        secret = serialization.load_pem_private_key(key_in(key, read_file("key", key)).encode(), None)
+        candidates = [x509.load_pem_x509_certificate(each.pem.encode()) for each in found]
+        own = [each for each in candidates if each.public_key() == secret.public_key()]
+    except (TlsUnusable, ValueError, UnsupportedAlgorithm) as error:
         raise AuthorityUnusable(
             f"{certificate} and {key} are not a CA certificate and its key: {error}; choose another directory"
         ) from None
-    if not isinstance(secret, ec.EllipticCurvePrivateKey) or secret.public_key() != signed.public_key():
+    if not own:
         raise AuthorityUnusable(f"{key} is not the key of {certificate}: choose another directory")
+    if not isinstance(secret, ec.EllipticCurvePrivateKey):
+        raise AuthorityUnusable(f"{key} must be an elliptic-curve key: choose another directory")
+    signed = max(own, key=lambda each: each.not_valid_after_utc)
+    if signed.not_valid_after_utc < datetime.datetime.now(datetime.UTC):
+        raise AuthorityUnusable(f"{certificate} expired on {signed.not_valid_after_utc}: choose another directory")
     return _Signer(signed, secret)
+
+
+def _authority_identifier(signer: _Signer) -> x509.AuthorityKeyIdentifier:
+    try:
+        issuer = signer.certificate.extensions.get_extension_for_class(x509.SubjectKeyIdentifier).value
+    except x509.ExtensionNotFound:
+        return x509.AuthorityKeyIdentifier.from_issuer_public_key(signer.key.public_key())
+    return x509.AuthorityKeyIdentifier.from_issuer_subject_key_identifier(issuer)
+
+
+def certificate_host(text: str) -> str:
+    """Parse a host as a certificate contains it. Raises ``ValueError``."""
+    # A certificate has neither the final dot of a name nor the zone of an IPv6 address.
+    return typed_host(text, wildcard=True).removesuffix(".").partition("%")[0]
 
 
 def _issue(
     directory: Path, name: str, signer: _Signer, hosts: Sequence[str], usage: list[x509.ObjectIdentifier], days: int
 ) -> list[Path]:
     key = ec.generate_private_key(ec.SECP256R1())
-    issuer = signer.certificate.extensions.get_extension_for_class(x509.SubjectKeyIdentifier).value
     signed = (
         _dated(x509.CertificateBuilder(), days)
         .subject_name(x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, name)]))
@@ -123,7 +149,7 @@ def _issue(
         .add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)
         .add_extension(x509.SubjectAlternativeName([_alternative(host) for host in hosts]), critical=False)
         .add_extension(x509.ExtendedKeyUsage(usage), critical=False)
-        .add_extension(x509.AuthorityKeyIdentifier.from_issuer_subject_key_identifier(issuer), critical=False)
+        .add_extension(_authority_identifier(signer), critical=False)
         .sign(signer.key, hashes.SHA256())
     )
     certificate, secret = directory / f"{name}.pem", directory / f"{name}-key.pem"

@@ -5,7 +5,6 @@ from __future__ import annotations
 import ipaddress
 import shutil
 import signal
-import ssl
 import tempfile
 import time
 from pathlib import Path
@@ -16,7 +15,7 @@ from holdfast._transport import confinement
 from holdfast._transport.url import Address
 from holdfast.protocol.addresses import join_address, split_address
 from holdfast.protocol.errors import HoldfastError
-from holdfast.protocol.tls import CA_VARIABLE
+from holdfast.protocol.tls import CA_VARIABLE, client_context
 
 from .forming import ClusterError, Known, Shape, cluster_of, formed, free_ports, opened
 from .guardian_client import Guardian
@@ -165,7 +164,7 @@ class LocalCluster:
         Raises:
             holdfast.Unavailable: The router did not respond in time.
         """
-        trust = ssl.create_default_context(cafile=self.authority) if self._tls else None
+        trust = client_context(str(self.authority)) if self._tls else None
         address = Address(((self._host, self._port),), tls=self._tls)
         return fetch_status(address, self.operator_key, timeout_s=timeout_s, tls=trust)
 
@@ -368,7 +367,7 @@ class LocalCluster:
         try:
             cluster = cluster_of(self.formation)
             make_certificates(self._certificates, cluster, range(1, self.shape.nodes + 1), hosts=[self._host])
-        except (OSError, AuthorityUnusable) as error:
+        except (OSError, ValueError, AuthorityUnusable) as error:
             raise ClusterError(f"cannot create certificates: {error}") from None
 
     def _log(self, name: str) -> Path:

@@ -1,42 +1,75 @@
-"""Reads the expiry dates of certificates, and warns before they expire."""
+"""Reports when the certificates in force expire, and warns before they do."""
 
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import datetime
 import logging
 from collections.abc import Iterable
 from pathlib import Path
 from typing import Final
 
+from holdfast.protocol._pem import Certificate, certificates_in, read_file
+from holdfast.protocol.limits import TLS_LOOK_S
+from holdfast.protocol.tls import Reloading, TlsUnusable
+
 WARN_DAYS: Final = 30
-LOOK_S: Final = 24 * 3600.0
+REPEAT: Final = datetime.timedelta(days=1)
+
+Source = Reloading | Path | None
+"""Loaded certificates, or a certificate file that no server has loaded. None is ignored."""
 
 
-async def warn_of_expiry(files: Iterable[Path | None], log: logging.Logger) -> None:
-    """Log a daily warning for each certificate file that expires within ``WARN_DAYS``. Runs until cancelled."""
-    named = sorted({file for file in files if file is not None})
-    while named:
-        # Use a thread, because the first call imports cryptography, which is slow.
-        for file, end in await asyncio.to_thread(certificate_ends, named):
-            left = end - datetime.datetime.now(datetime.UTC)
-            extra = {"file": str(file), "expires": end.isoformat(), "days": left.days}
-            if left.total_seconds() <= 0:
-                log.error("a certificate has expired: replace its file", extra=extra)
-            elif left.days < WARN_DAYS:
-                log.warning("a certificate expires soon: replace its file", extra=extra)
-        await asyncio.sleep(LOOK_S)
+async def warn_of_expiry(files: Iterable[Source], log: logging.Logger) -> None:
+    """Log a warning for each certificate that expires within ``WARN_DAYS``: when it is loaded, when it expires, and
+    daily. Runs until cancelled."""
+    sources = [each for each in files if each is not None]
+    due: dict[tuple[Path, datetime.datetime, bool], datetime.datetime] = {}
+    while sources:
+        now = datetime.datetime.now(datetime.UTC)
+        due = {warning: at for warning, at in due.items() if at > now}
+        for file, end in certificate_ends(sources):
+            days, expired = (end - now).days, end <= now
+            if days < WARN_DAYS and (file, end, expired) not in due:
+                due[file, end, expired] = now + REPEAT
+                extra = {"file": str(file), "expires": end.isoformat(), "days": days}
+                if expired:
+                    log.error("a certificate has expired: replace its file", extra=extra)
+                else:
+                    log.warning("a certificate expires soon: replace its file", extra=extra)
+        await asyncio.sleep(TLS_LOOK_S)
 
 
-def certificate_ends(files: Iterable[Path]) -> list[tuple[Path, datetime.datetime]]:
-    """Return the earliest expiry time in each file. Skip unreadable files, which the TLS code reports."""
-    found = []
-    for file in files:
-        from cryptography import x509  # noqa: PLC0415 - servers without TLS do not need it
+def certificate_ends(files: Iterable[Source]) -> list[tuple[Path, datetime.datetime]]:
+    """Return the earliest expiry time for each file. For loaded certificates, that is the time of those in force,
+    whatever the file contains now."""
+    ends: dict[Path, datetime.datetime] = {}
+    for source in files:
+        for file, certificates in _certificates_of(source).items():
+            for each in certificates:
+                ends[file] = min(each.end, ends.get(file, each.end))
+    return list(ends.items())
 
-        try:
-            certificates = x509.load_pem_x509_certificates(file.read_bytes())
-        except (OSError, ValueError):
-            continue
-        found.append((file, min(certificate.not_valid_after_utc for certificate in certificates)))
-    return found
+
+def reload_troubles(sources: Iterable[Source]) -> list[str]:
+    """Return the reasons why files on disk are not in force."""
+    return sorted({each.trouble for each in sources if isinstance(each, Reloading) and each.trouble})
+
+
+def certificate_status(sources: Iterable[Source]) -> dict[str, object]:
+    """Return the fields about certificates in a server's status."""
+    sources = list(sources)
+    return {
+        "certificates": {str(file): end.timestamp() for file, end in certificate_ends(sources)},
+        "certificate_errors": reload_troubles(sources),
+    }
+
+
+def _certificates_of(source: Source) -> dict[Path, tuple[Certificate, ...]]:
+    if isinstance(source, Reloading):
+        return source.in_force()
+    if source is not None:
+        with contextlib.suppress(TlsUnusable):
+            return {source: certificates_in("certificate", source, read_file("certificate", source))}
+    return {}

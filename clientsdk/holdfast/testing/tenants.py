@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import secrets
-import ssl
 from collections.abc import Awaitable, Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
@@ -18,6 +17,7 @@ from holdfast._transport import confinement
 from holdfast._transport.confinement import Confinement
 from holdfast._transport.url import parse_url
 from holdfast.cluster import ClusterError, LocalCluster, Shape
+from holdfast.protocol.tls import client_context
 
 from ._isolation import Scope, isolation
 
@@ -96,7 +96,7 @@ def fresh_tenant(cluster: LocalCluster, *, plan: str = "unlimited", **quotas: in
 
 def _as_operator(cluster: LocalCluster, work: Callable[[holdfast.admin.Admin], Awaitable[T]]) -> T:
     async def connected() -> T:
-        trust = ssl.create_default_context(cafile=cluster.authority) if cluster.authority else None
+        trust = client_context(str(cluster.authority)) if cluster.authority else None
         async with holdfast.admin.connect(cluster.url, cluster.operator_key, tls=trust) as admin:
             return await work(admin)
 

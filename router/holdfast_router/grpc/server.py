@@ -7,9 +7,10 @@ from typing import Final
 
 import grpc
 
+from holdfast.protocol._pem import joined
 from holdfast.protocol.addresses import join_address
 from holdfast.protocol.limits import CONNECTIONS_MAX
-from holdfast.protocol.tls import TlsFiles
+from holdfast.protocol.tls import Certificates, Material, TlsUnusable
 from holdfast.servers.connections import AddressLimit
 
 from ..meta.directory import Directory
@@ -41,6 +42,15 @@ PING_TIMEOUT_S: Final = 10
 """The time to wait for the reply to a ping. A vanished client is detected within ``PING_AFTER_S + PING_TIMEOUT_S``, and
 its waiting requests are cancelled."""
 CLOSING_S: Final = 1.0
+
+_KEY_ALGORITHMS: Final = (
+    "06092a864886f70d010101",  # RSA
+    "06072a8648ce3d020106082a8648ce3d030107",  # P-256
+    "06072a8648ce3d020106052b81040022",  # P-384
+    "06072a8648ce3d020106052b81040023",  # P-521
+    "06032b6570",  # Ed25519
+)
+"""The identifiers of the key algorithms that gRPC's BoringSSL can use with TLS 1.3, as hexadecimal DER."""
 
 _OPTIONS: Final = (
     ("grpc.max_receive_message_length", GRPC_REQUEST_BYTES_MAX),
@@ -89,7 +99,7 @@ class GrpcServer:
         )
         self.address = ""
 
-    async def listen(self, host: str, port: int, tls: TlsFiles | None) -> None:
+    async def listen(self, host: str, port: int, tls: Certificates | None) -> None:
         """Start listening. Raises ``OSError`` if the address cannot be bound."""
         where = join_address(host, port)
         try:
@@ -107,26 +117,22 @@ class GrpcServer:
         await self._server.stop(CLOSING_S)
 
 
-def _credentials(files: TlsFiles) -> grpc.ServerCredentials:
-    """Return credentials that reread the TLS files for each connection, so that new certificates apply immediately.
+def _credentials(tls: Certificates) -> grpc.ServerCredentials:
+    """Return credentials that give each new connection the certificates in force, like the other ports."""
+    tls.require(_check_algorithm)
 
-    While the files are unreadable or do not match each other, the previous certificate stays in use.
-    """
+    def current() -> grpc.ServerCertificateConfiguration:
+        material = tls.material  # gRPC calls this in its own threads, so read the attribute only once.
+        pair = material.key.encode(), joined(material.chain).encode()
+        return grpc.ssl_server_certificate_configuration([pair], joined(material.authorities).encode() or None)
 
-    def now() -> grpc.ServerCertificateConfiguration:
-        authority = files.authority.read_bytes() if files.authority is not None else None
-        return grpc.ssl_server_certificate_configuration(
-            [(files.key.read_bytes(), files.certificate.read_bytes())], authority
+    return grpc.dynamic_ssl_server_credentials(current(), current, tls.files.authority is not None)
+
+
+def _check_algorithm(material: Material) -> None:
+    """Raise :class:`TlsUnusable` for a key that OpenSSL accepts but that gRPC would ignore."""
+    if not material.chain[0].algorithm.hex().startswith(_KEY_ALGORITHMS):
+        raise TlsUnusable(
+            f"the certificate {material.files.certificate} must have an RSA, P-256, P-384, P-521 or Ed25519 key, "
+            "because gRPC supports no other"
         )
-
-    last = now()
-
-    def fetched() -> grpc.ServerCertificateConfiguration:
-        nonlocal last
-        try:
-            last = now()
-        except OSError:
-            pass  # The files are being replaced.
-        return last
-
-    return grpc.dynamic_ssl_server_credentials(last, fetched, files.authority is not None)

@@ -54,9 +54,7 @@ class NodeMetrics:
         self._checkpoints: dict[int, dict[int, tuple[int, bytes]]] = {}
         self._clock_ahead_s = 0.0
         self._tenants = TenantMetrics(engine.services, self._led_term, tenant_ids)
-        self.instruments = Instruments(
-            "holdfast.node", POINTS_MAX, lambda: tls.files.certificates if tls is not None else (), look=self._look
-        )
+        self.instruments = Instruments("holdfast.node", POINTS_MAX, lambda: [tls], look=self._look)
         self._create()
         self._tenants.create(self.instruments)
 
