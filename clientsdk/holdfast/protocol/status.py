@@ -71,7 +71,24 @@ class NodeStatus(msgspec.Struct):
     loop_late_ms: Percentiles = None
     clock_ahead_s: float | None = None
     certificates: dict[str, float] = {}
-    """The earliest certificate expiry in each file, in Unix time."""
+    """The earliest expiry of the certificates in force, in Unix time, by the file from which they were loaded."""
+    certificate_errors: list[str] = []
+    """The reasons why certificate files on disk are not in force."""
+
+
+class AdmissionStatus(msgspec.Struct):
+    """The operations that a router has admitted and throttled since it started, summed over all tenants."""
+
+    admitted: int = 0
+    throttled: dict[str, int] = {}
+    """The number of throttled operations, by quota."""
+    under_way: int = 0
+    """The number of operations in flight."""
+    shared: bool = False
+    """Whether rate limits are currently shared through Redis."""
+    redis_calls: int = 0
+    redis_fallbacks: int = 0
+    """The number of times that the router has fallen back to its equal share."""
 
 
 class RouterStatus(msgspec.Struct):
@@ -84,6 +101,9 @@ class RouterStatus(msgspec.Struct):
     """The node to which the router sends each group's requests, or 0 if it knows no leader."""
     loop_late_ms: Percentiles = None
     certificates: dict[str, float] = {}
+    certificate_errors: list[str] = []
+    admission: AdmissionStatus | None = None
+    """The router's admission counters, or None in a tenant's view."""
 
 
 class ClusterStatus(msgspec.Struct):
