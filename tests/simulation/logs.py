@@ -28,6 +28,7 @@ from holdfast_shard.machine.rows import OF_HELD, STOLEN, DelegatedHold
 from holdfast_shard.raft import Replica
 from tests.simulation.costs import Costs, work_by_tenant
 from tests.simulation.entries import Entries, Place, operations_of, row_of
+from tests.simulation.lateness import Lateness
 from tests.simulation.processes import DRIFT
 from tests.simulation.watch import NEIGHBOUR, TENANT, Watch
 from tests.simulation.world import Violation
@@ -94,6 +95,8 @@ class Logs:
         self._logs: dict[int, _Log] = {}
         self._entries = {group: Entries(watch, group) for group in watch.levels}
         self._costs = {group: Costs(watch, group) for group in watch.levels}
+        self._nodes: dict[int, NodeMachine] = {}
+        self._lateness = {group: Lateness(watch, group, self._nodes.values()) for group in watch.levels if group}
         self._proposed: dict[tuple[int, int, int], float] = {}
         """The time at which each entry was proposed, by (group, term, index)."""
         self._leaders: dict[tuple[int, int], int] = {}
@@ -108,6 +111,7 @@ class Logs:
     def watch_node(self, machine: NodeMachine) -> None:
         node = machine.node
         assert node is not None
+        self._nodes[machine.number] = machine
         for group, service in node.engine.services.items():
             propose = service._propose
 
@@ -209,6 +213,7 @@ class Logs:
         log.newest = machine
         self._watch.levels[group] = machine.level
         self._clock(group, log, machine, index, term)
+        self._lateness[group].check(machine, index)
         self._count(group, machine, index)
         self._turns(group, log, machine, index)
         parsed = parse_entry(payload)
@@ -373,7 +378,8 @@ class Logs:
     def compare_rows(self, nodes: list[NodeMachine]) -> None:
         """Compare the replicas row by row, and check that no rows were left behind."""
         for group in self._logs:
-            states = [machine.node.engine.machines[group] for machine in nodes if machine.node is not None]
+            hosted = (machine.node.engine.machines for machine in nodes if machine.node is not None)
+            states = [machines[group] for machines in hosted if group in machines]
             if len({state.digest for state in states}) > 1 or len({state.rows_digest() for state in states}) > 1:
                 self._violate("replicas agree", f"group {group}: rows differ at the end")
             state = states[0]

@@ -33,11 +33,16 @@ class Step:
     flag: bool = False
     number: int = 0
     recipe: str = ""
-    """If set, the recipe in ``recipes.workload.RECIPES`` of which ``what`` is a method. Only such steps use the fields
-    below."""
+    """If set, the recipe in ``recipes.workload.RECIPES`` of which ``what`` is a method. Only such steps use
+    ``patience``."""
     names: tuple[str, ...] = ()
+    """The names of a recipe or a session. A session without them derives its names from ``name`` and ``number``."""
     patience: float | None = None
     """The time after which the step is cancelled."""
+
+    @property
+    def session_names(self) -> list[str]:
+        return sorted(self.names or {self.name, f"name-{self.number}", f"name-{(self.number + 1) % 3}"})
 
 
 @dataclass(frozen=True, slots=True)
@@ -63,6 +68,19 @@ class Fault:
     second: int = 0
     seconds: float = 0.0
     amount: float = 0.0
+
+
+@dataclass(frozen=True, slots=True)
+class Outage:
+    """The loss of one group's majority, which follows the other faults (``outages.py``)."""
+
+    group: int
+    how: str = "kill"
+    """How its nodes fail, which is one of ``FAILURES``."""
+    is_graceful: bool = False
+    """Whether the routers that stop during the outage get SIGTERM instead of being killed."""
+    ways: tuple[str, ...] = ()
+    """The entries of ``outages.WAYS`` to check. If this is empty, all are checked."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -97,6 +115,7 @@ class Plan:
     """The budget of work for one entry. A small one makes a few rows behave as thousands do."""
     upgrades: bool = True
     """Whether the operator raises an older cluster to the newest level during the run."""
+    outage: Outage | None = None
 
     @property
     def faults_end(self) -> float:
@@ -181,6 +200,11 @@ LONG = {
     "power_two", "cut_all", "isolate_node", "isolate_leader", "cut_one_way", "cut_pair", "cut_router",
     "isolate_router", "cut_client",
 }  # fmt: skip
+
+OUTAGES_FROM = 400
+"""The first seed that may end with an outage. Mutants are searched for with lower seeds."""
+OUTAGE_SHARE = 0.1
+FAILURES = ("kill", "power", "cut")
 
 RECIPES_FROM = 30
 """The first seed that may use recipes. The mutants of ordinary locks are searched for with lower seeds."""
@@ -282,7 +306,15 @@ def make_plan(seed: int) -> Plan:
     recipes = random.Random(f"{seed}/recipes")
     if seed >= RECIPES_FROM and recipes.random() < RECIPES_SHARE:
         plan = _with_recipes(plan, recipes, lasts, ttls)
+    outages = random.Random(f"{seed}/outage")
+    if seed >= OUTAGES_FROM and outages.random() < OUTAGE_SHARE:
+        plan = with_outage(plan, Outage(outages.randrange(3), outages.choice(FAILURES), outages.random() < 0.5))
     return plan
+
+
+def with_outage(plan: Plan, outage: Outage) -> Plan:
+    """Add an outage, and change the cluster to the shape that it needs."""
+    return replace(plan, outage=outage, nodes=4, groups=2, routers=2, total=0)
 
 
 def _with_recipes(plan: Plan, chance: random.Random, lasts: float, ttls: tuple[float, ...]) -> Plan:

@@ -20,7 +20,7 @@ import msgspec
 
 from holdfast.protocol.keys import SALT_BYTES, SECRET_CHARS, key_record
 from holdfast.protocol.levels import NEWEST
-from holdfast.protocol.messages import NodeRecord
+from holdfast.protocol.messages import GroupRecord, NodeRecord
 from holdfast.protocol.tenants import OPERATOR, KeyRole
 from holdfast.servers.connections import Acceptor
 from holdfast.servers.formation import FormationFile
@@ -35,6 +35,7 @@ from tests.simulation.lines import is_cut, listen
 from tests.simulation.logs import Logs
 from tests.simulation.neighbours import Neighbour
 from tests.simulation.operators import Operator
+from tests.simulation.outages import DOOMED_NODES, HEALTHY_NODES, Bulkheads
 from tests.simulation.plan import Plan, Step
 from tests.simulation.processes import (
     DAMAGE,
@@ -66,6 +67,8 @@ ANSWERED_S = 25.0
 """The time after the last fault within which every call must return."""
 RESTARTED_S = 2.5
 """The time after the last fault within which every stopped process is running again."""
+RECOVERED_S = 6.0
+"""The time after the last fault within which every router reaches every group."""
 SETTLED_S = 20.0
 """The time after the last operation within which all replicas must be equal."""
 
@@ -114,9 +117,14 @@ def _only_simulated_clocks(world: World) -> Iterator[None]:
 
 
 @cache
-def formation_of(count: int, groups: int, total: int, level: int) -> Formation:
-    """Return a formation with fixed identities and keys in place of random ones, so that runs are reproducible."""
-    formation, *_ = new_formation([f"node{number}:{NODE_PORT}" for number in range(1, count + 1)], groups, count, 0)
+def formation_of(count: int, groups: int, total: int, level: int, doomed: int | None) -> Formation:
+    """Return a formation with fixed identities and keys in place of random ones, so that runs are reproducible.
+
+    The group ``doomed`` is placed so that it can lose its majority alone. Otherwise every node has every group.
+    """
+    addresses = [f"node{number}:{NODE_PORT}" for number in range(1, count + 1)]
+    formation, *_ = new_formation(addresses, groups, count if doomed is None else len(DOOMED_NODES), 0)
+    placed = (GroupRecord(group, DOOMED_NODES if group == doomed else HEALTHY_NODES) for group in range(groups + 1))
     nodes = tuple(NodeRecord(node.node, node.address, f"identity-{node.node}") for node in formation.nodes)
     keys = {
         number: (key_record(text, "first", KeyRole.ADMIN, "", 0, bytes(SALT_BYTES)),)
@@ -134,6 +142,7 @@ def formation_of(count: int, groups: int, total: int, level: int) -> Formation:
         cluster="simulated",
         secret="secret",
         nodes=nodes,
+        groups=formation.groups if doomed is None else tuple(placed),
         tenants=tenants,
         first_level=level,
         requires=level,
@@ -145,7 +154,7 @@ class Run:
         self.plan = plan
         world = self.world = World(plan.seed)
         world.trace = [] if trace else None
-        formation = formation_of(plan.nodes, plan.groups, plan.total, plan.level)
+        formation = formation_of(plan.nodes, plan.groups, plan.total, plan.level, plan.outage and plan.outage.group)
         self.watch = Watch(world, formation)
         self.logs = Logs(self.watch, plan.total)
         self.nodes = [
@@ -265,6 +274,9 @@ class Run:
         if self.plan.recipes:
             world.run(self.plan.faults_end + RESTARTED_S)
             self.recipes.check_when_calm(ANSWERED_S)
+        if self.plan.outage is not None:
+            world.run(max(world.now, self.plan.faults_end) + RECOVERED_S)
+            Bulkheads(self.plan.outage, self.watch, self.logs, self.nodes, self.routers, KEY).check(OPERATOR_KEY)
         deadline = world.now + SETTLED_S
         world.run(world.now + 1.0)
         while (why := self.logs.settled(self.nodes)) is not None:

@@ -94,6 +94,10 @@ STATES = (
     "resumable hold",
     "session kept by Attach",
     "session sealed",
+    # Of outages and changes of leader.
+    "lease outlived its leader",
+    "lock group down",
+    "meta group down",
     # Of the recipes.
     "Claim lost in its block",
     "Leadership lost in its block",

@@ -93,7 +93,7 @@ class SessionCaller(Caller):
         session.lease.extend(sent, told)
         keeping = asyncio.ensure_future(self._keep(session, keep))
         try:
-            for name in sorted({step.name, f"name-{step.number}", f"name-{(step.number + 1) % 3}"}):
+            for name in step.session_names:
                 grant = Grant(name, self._process, session.lease)
                 await self._acquire(grant, step, again=step.flag or step.number < 2, session=session.text)
                 session.add(grant)

@@ -80,6 +80,16 @@ def test_attached_session_is_notified_of_every_broken_lock() -> None:
     _check(_plan(owner, thief, seconds=7.0), "session kept by Attach", "lost from an attached session")
 
 
+@pytest.mark.parametrize(
+    ("fault", "level"),
+    [("kill_leader", 1), ("terminate_node", 2), ("transfer", 3), ("power_all", 4), ("isolate_leader", NEWEST)],
+)
+def test_change_of_leader_in_an_idle_group_hardly_lengthens_a_lease(fault: str, level: int) -> None:
+    holder = _client(Step("abandon", "a", ttl=8.0, think=2.0), sdk=True)
+    plan = _plan(holder, faults=(Fault(6.5, fault, seconds=2.0),), seconds=9.0)
+    _check(replace(plan, nodes=3, level=level, upgrades=False), "lease outlived its leader")
+
+
 def test_flooding_tenant_stays_within_work_budgets() -> None:
     plan = replace(_plan(seconds=4.0), neighbour=True, steps_max=2, freed_max=1)
     _check(plan, "another tenant released a tree", "another tenant left many marks", "work deferred")

@@ -338,10 +338,9 @@ class SdkWorker:
 
     async def session(self, step: Step) -> None:
         """Hold several locks under one lease."""
-        names = sorted({step.name, f"name-{step.number}", f"name-{(step.number + 1) % 3}"})
         taken: list[holdfast.Lock] = []
         async with self._client.session(ttl=step.ttl) as session:
-            for name in names:
+            for name in step.session_names:
                 lock = session.lock(name, wait=step.wait, metadata=self._what)
                 await self._acquire(lock)
                 taken.append(lock)
