@@ -57,8 +57,10 @@ def _forgets_who_waits(self: RateTokenCache) -> list[object]:
     return []
 
 
-def _has_no_priority(self: RateLimiter, tenant: int, operations: int, *, priority: bool = False) -> Decision | Later:
-    return _ASK(self, tenant, operations)
+def _has_no_priority(
+    self: RateLimiter, tenant: int, operations: int, lane: int = 0, *, priority: bool = False
+) -> Decision | Later:
+    return _ASK(self, tenant, operations, lane)
 
 
 def _prefers_every_end(kind: int, options: Options | None, *, token: int | None = None, vouched: bool = False) -> bool:

@@ -25,7 +25,7 @@ from holdfast.protocol.tracing import encode_traced_request
 
 from .batch import NOBODY, RELEASE, Batch, Caller
 from .order import WriteOrder
-from .runtime import RETRY_MS_MAX, Runtime
+from .runtime import RETRY_MS_MAX, RetryPace, Runtime
 
 _KEEPALIVE: Final = int(Kind.KEEPALIVE)
 _PARKED: Final = bytes([Kind.ACQUIRE, Kind.FINISH, Kind.WITHDRAW])
@@ -111,6 +111,7 @@ class ReadChannel:
         self._in_flight: dict[int, Batch] = {}
         self.resend: list[Batch] = []
         """The batches to send again, each at its ``resend_ms``."""
+        self._retries = RetryPace(runtime.now_ms)
         self.order = WriteOrder()
         self._issuing: str | None = None
         self._parked: dict[str, Batch] = {}
@@ -358,7 +359,7 @@ class ReadChannel:
         runtime = self._runtime
         batch.attempts += 1
         if batch.attempts == 1:
-            runtime.retries.sent += 1
+            self._retries.sent += 1
         elif runtime.on_retry is not None:
             why = "throttled" if batch.throttled is not None else "unanswered" if batch.maybe else "refused"
             runtime.on_retry(why, len(batch.callers))
@@ -450,7 +451,7 @@ class ReadChannel:
         pause_ms = min(RETRY_MS * 2 ** min(batch.attempts, 10), RETRY_MS_MAX)
         pause_ms = refusal.retry_after_ms + pause_ms * self._runtime.rng.random()
         now_ms = self._runtime.clock()
-        self._send_at(batch, now_ms + max(pause_ms, self._runtime.retries.spend(now_ms)))
+        self._send_at(batch, now_ms + max(pause_ms, self._retries.spend(now_ms)))
 
     def _send_at(self, batch: Batch, due_ms: float) -> None:
         batch.resend_ms = due_ms

@@ -30,6 +30,8 @@ from .trace import TraceContext
 ELSEWHERE_MS: Final = 20.0
 """The pause before retrying an operation that was routed with an outdated slot table, so that the new table can
 arrive."""
+BACKGROUND_PAUSE_MS_MAX: Final = 4000.0
+"""The longest pause before a rejected background operation is issued again. The pause doubles with each rejection."""
 NOT_QUERIED: Final = -1
 NO_REASON: Final = Reason.NONE
 
@@ -449,6 +451,8 @@ class GroupClient:
         self.early: dict[int, list[Event]] = {}
         """The events that arrived before the response to the acquire that they concern, by the acquire's sequence
         number."""
+        self.paused: dict[_BackgroundOperation, None] = {}
+        """The background operations that were rejected and wait for their next attempt."""
         self.level = 0
         """The group's level (``holdfast.protocol.levels``), as last reported by the router."""
         self.led_ms = -inf
@@ -632,6 +636,8 @@ class GroupClient:
             self.level = role.level
             self.led_ms = self.runtime.clock()
             self.query_tickets()
+            for operation in list(self.paused):
+                operation.resume()
 
     def query_tickets(self) -> None:
         """Query the state of every waiting ticket and every rarely renewed lock, because events may have been lost."""
@@ -653,9 +659,12 @@ class GroupClient:
 
 
 class _BackgroundOperation:
-    """A background operation that is retried until the group responds."""
+    """A background operation that is retried until the group responds.
 
-    __slots__ = ("_client", "_group", "_kind", "_lease", "_name", "_token")
+    The retries back off while the group is down, and resume at once when the router announces a leader.
+    """
+
+    __slots__ = ("_client", "_group", "_kind", "_lease", "_name", "_pause_ms", "_token")
 
     def __init__(self, group: GroupClient, kind: int, name: str, lease: int, token: int) -> None:
         self._group = group
@@ -664,7 +673,14 @@ class _BackgroundOperation:
         self._name = name
         self._lease = lease
         self._token = token
+        self._pause_ms = RETRY_MS_MAX
         self._issue()
+
+    def resume(self) -> None:
+        """End the pause after a rejection, unless it has already ended."""
+        if self in self._group.paused:
+            del self._group.paused[self]
+            self._issue()
 
     def _issue(self) -> None:
         # Under a new client number the lease has already ended, and the sequence number means something else.
@@ -683,4 +699,6 @@ class _BackgroundOperation:
 
     def failed(self, kind: int, error: HoldfastError) -> None:
         if isinstance(error, Rejected):
-            self._group.runtime.repeat_after(RETRY_MS_MAX, self._issue)
+            self._group.paused[self] = None
+            self._group.runtime.repeat_after(self._pause_ms, self.resume)
+            self._pause_ms = min(2 * self._pause_ms, BACKGROUND_PAUSE_MS_MAX)

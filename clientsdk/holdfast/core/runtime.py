@@ -82,7 +82,6 @@ class Runtime:
         self.closed = False
         self.trouble = "not connected to a router"
         """The most recent connection problem or rejection, for use in error messages."""
-        self.retries = RetryPace(self.now_ms)
         self.on_retry: Callable[[str, int], None] | None = None
         """A callback that receives the reason for a retry and the number of retried operations."""
         self.vouched = False
@@ -223,7 +222,7 @@ class RetryPace:
 
     Unlike a router's retry budget (``holdfast_router.dispatch.group``), it only delays retries and never drops them. It
     does not apply to throttled batches, which use the retry-after delay, or to batches lost with a connection, which
-    are no sign of overload.
+    are no sign of overload. Each channel has its own, so that a group that is down delays no retry to another group.
     """
 
     __slots__ = ("_at_ms", "_left", "sent")

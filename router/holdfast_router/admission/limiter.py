@@ -23,6 +23,11 @@ TELLINGS_PER_OPERATION: Final = 16
 """The number of watch notifications that cost one operation. They are cheap because they share one encoded message."""
 RETRY_S_MIN: Final = 0.01
 _SMOOTHING: Final = 8
+NO_GROUP: Final = 0
+"""The lane of requests that wait for no lock group. A lock group's lane is its number."""
+FIRST_SPARE_LANE: Final = 1 << 16
+"""The first lane after those of the lock groups. The spare lanes are for requests that use several groups."""
+_LANES: Final = 1 << 17
 
 
 class _Rates(Protocol):
@@ -46,8 +51,9 @@ class SharedLimiter(Protocol):
 class RateLimiter:
     """Enforces the tenants' quotas on rate and on operations in flight, for all interfaces of a router.
 
-    While a tenant is below its limit of operations in flight, a batch of any size passes that limit. Call :meth:`ended`
-    once for every admitted batch.
+    Operations in flight are counted and limited by *lane*, which is normally their group. Operations that wait for one
+    group therefore never keep the tenant from using another. While a tenant is below the limit in a lane, a batch of
+    any size passes that limit. Call :meth:`ended` once for every admitted batch.
 
     Args:
         quotas: The quotas by tenant. A tenant's entry must remain the same object until its quotas change.
@@ -61,9 +67,9 @@ class RateLimiter:
         self._shared = shared
         self._rates: _Rates = local if shared is None else shared
         self._in_flight: dict[int, int] = {}
-        """The number of operations in flight, by tenant."""
-        self._took_s = RETRY_S_MIN
-        """The smoothed latency of a batch, which is used to estimate Retry-After."""
+        """The number of operations in flight, by ``tenant * _LANES + lane``."""
+        self._took_s: dict[int, float] = {}
+        """The smoothed latency of a batch in each lane, which is used to estimate Retry-After."""
         self.counts: dict[int, dict[str, int]] = {}
         """The number of operations since the router started, by tenant and by outcome (see ``OUTCOMES``)."""
         self._of_deleted = dict.fromkeys(OUTCOMES, 0)
@@ -86,7 +92,7 @@ class RateLimiter:
 
     # Admission.
 
-    def ask(self, tenant: int, operations: int, *, priority: bool = False) -> Decision | Later:
+    def ask(self, tenant: int, operations: int, lane: int = NO_GROUP, *, priority: bool = False) -> Decision | Later:
         """Decide whether to admit a batch with the given number of operations.
 
         Pass ``priority=True`` if the batch has only priority operations (:mod:`holdfast.protocol.frames`), which are
@@ -97,24 +103,47 @@ class RateLimiter:
         if priority:
             self._rates.charge(tenant, quotas, operations)
         else:
-            in_flight = self._in_flight.get(tenant, 0)
-            limit = max(quotas.in_flight // self._local.routers, 1)
+            in_flight = self._in_flight.get(tenant * _LANES + lane, 0)
+            limit = self._in_flight_max(quotas)
             if in_flight >= limit:
                 # Retry-After is the latency of a batch, scaled by how far the tenant is over its limit.
-                decision = Denied(IN_FLIGHT, quotas.in_flight, max(self._took_s, RETRY_S_MIN) * in_flight / limit)
+                took_s = max(self._took_s.get(lane, 0.0), RETRY_S_MIN)
+                decision = Denied(IN_FLIGHT, quotas.in_flight, took_s * in_flight / limit)
             else:
                 decision = self._rates.ask(tenant, quotas, operations)
         if decision is not LATER:
-            self._count(tenant, ADMITTED if decision is None else decision.quota, operations)
+            self._count(tenant, ADMITTED if decision is None else decision.quota, operations, lane)
         return decision
 
-    def wait(self, tenant: int, operations: int, decided: Decided) -> None:
+    def _in_flight_max(self, quotas: Quotas) -> int:
+        return max(quotas.in_flight // self._local.routers, 1)
+
+    def admit_unpaid(self, tenant: int, operations: int, lane: int, *, priority: bool) -> bool:
+        """Admit a batch for a stalled group without charging it, and return whether the lane had room for it.
+
+        Clients repeat such batches for as long as the group is down, which must not use up the rate that the tenant
+        needs in other groups. Call :meth:`charge_unpaid` if the group responds after all. Priority operations have room
+        for one operation per lease that the tenant may have. If the result is False, call :meth:`ask`.
+        """
+        quotas = self._quotas[tenant]
+        limit = quotas.held + quotas.waiters + quotas.sessions if priority else self._in_flight_max(quotas)
+        if self._in_flight.get(tenant * _LANES + lane, 0) >= limit:
+            return False
+        self._count(tenant, ADMITTED, operations, lane)
+        return True
+
+    def charge_unpaid(self, tenant: int, operations: int) -> None:
+        """Charge operations that :meth:`admit_unpaid` has admitted, unless the tenant was deleted in the meantime."""
+        if tenant in self._quotas:
+            self.charge(tenant, operations)
+
+    def wait(self, tenant: int, operations: int, decided: Decided, lane: int = NO_GROUP) -> None:
         """Wait for a deferred decision. ``decided`` is called once, within :data:`ANSWER_S_MAX`."""
         assert self._shared is not None, "only the shared limiter defers decisions"
-        self._shared.wait(tenant, operations, partial(self._decided, tenant, operations, decided))
+        self._shared.wait(tenant, operations, partial(self._decided, tenant, operations, lane, decided))
 
-    def _decided(self, tenant: int, operations: int, decided: Decided, decision: Decision) -> None:
-        self._count(tenant, ADMITTED if decision is None else decision.quota, operations)
+    def _decided(self, tenant: int, operations: int, lane: int, decided: Decided, decision: Decision) -> None:
+        self._count(tenant, ADMITTED if decision is None else decision.quota, operations, lane)
         decided(decision)
 
     def charge(self, tenant: int, operations: int) -> None:
@@ -138,9 +167,9 @@ class RateLimiter:
         if operations:
             self.charge(tenant, operations)
 
-    async def admit(self, tenant: int, operations: int, *, priority: bool = False) -> Decision:
+    async def admit(self, tenant: int, operations: int, lane: int = NO_GROUP, *, priority: bool = False) -> Decision:
         """Decide like :meth:`ask`, but await a deferred decision. If the task is cancelled, nothing stays in flight."""
-        decision = self.ask(tenant, operations, priority=priority)
+        decision = self.ask(tenant, operations, lane, priority=priority)
         if decision is not LATER:
             return decision
         waiter: asyncio.Future[Decision] = asyncio.get_running_loop().create_future()
@@ -149,39 +178,42 @@ class RateLimiter:
             if not waiter.done():
                 waiter.set_result(decision)
             elif decision is None:
-                self.ended(tenant, operations, 0.0)
+                self.ended(tenant, operations, 0.0, lane)
 
-        self.wait(tenant, operations, decided)
+        self.wait(tenant, operations, decided, lane)
         try:
             return await waiter
         except asyncio.CancelledError:
             if not waiter.cancelled() and waiter.result() is None:
-                self.ended(tenant, operations, 0.0)
+                self.ended(tenant, operations, 0.0, lane)
             raise
 
     def overloaded(self, tenant: int, operations: int) -> None:
         """Count operations that were rejected because of overload. The tenant is not charged for them."""
-        self._count(tenant, OVERLOADED, operations)
+        self._count(tenant, OVERLOADED, operations, NO_GROUP)
 
-    def _count(self, tenant: int, outcome: str, operations: int) -> None:
+    def _count(self, tenant: int, outcome: str, operations: int, lane: int) -> None:
         """Count a decision. Admitted operations are in flight from now on."""
         counts = self.counts.get(tenant)
         if counts is None:
             counts = self.counts[tenant] = dict.fromkeys(OUTCOMES, 0)
         counts[outcome] += operations
         if outcome == ADMITTED:
-            self._in_flight[tenant] = self._in_flight.get(tenant, 0) + operations
+            key = tenant * _LANES + lane
+            self._in_flight[key] = self._in_flight.get(key, 0) + operations
 
-    def ended(self, tenant: int, operations: int, took_s: float) -> None:
+    def ended(self, tenant: int, operations: int, took_s: float, lane: int = NO_GROUP) -> None:
         """Record that an admitted batch is no longer in flight. ``took_s`` is its latency, or 0 if it got no
         response."""
-        left = self._in_flight[tenant] - operations
+        key = tenant * _LANES + lane
+        left = self._in_flight[key] - operations
         if left:
-            self._in_flight[tenant] = left
+            self._in_flight[key] = left
         else:
-            del self._in_flight[tenant]
+            del self._in_flight[key]
         if took_s:
-            self._took_s += (took_s - self._took_s) / _SMOOTHING
+            before_s = self._took_s.get(lane, RETRY_S_MIN)
+            self._took_s[lane] = before_s + (took_s - before_s) / _SMOOTHING
 
     def forget(self, tenants: Iterable[int]) -> None:
         """Drop the counters of deleted tenants. Their counts remain in the totals."""

@@ -74,6 +74,16 @@ class GroupDispatch:
         """The number of operations that the router or the group has rejected since the router started, by error
         code."""
 
+    @property
+    def is_stalled(self) -> bool:
+        """Whether the group has no leader or has been silent for ``STALLED_S``, so that a new batch would wait."""
+        return not self.leader or self.breaker.silent_s >= STALLED_S
+
+    @property
+    def is_down(self) -> bool:
+        """Whether the breaker is open and the router would notice a recovery without sending a further batch."""
+        return self.breaker.open and (not self.leader or bool(self._in_flight))
+
     # Input.
 
     def submit(self, batch: PendingBatch, *, looked: bool = False) -> None:
@@ -361,6 +371,8 @@ def looked_at(kinds: bytes, answers: bytes) -> int:
     return rows + found.statuses.count(Status.AGAIN) * PUT_OFF_ROWS
 
 
+STALLED_S: Final = 0.25
+"""The time without a response after which a group counts as stalled. It is ten times the usual latency target."""
 SILENT_S: Final = 3.0
 """The time without a response after which the breaker opens. An election takes at most half as long."""
 PROBE_S_MIN: Final = 0.25
@@ -378,7 +390,7 @@ class Breaker:
 
     def __init__(self) -> None:
         self.open = False
-        self._silent_s = 0.0
+        self.silent_s = 0.0
         self._counted_until = 0.0
         """The time up to which silence has been counted. Silence counts only while a response is outstanding."""
         self._probe_at = 0.0
@@ -400,15 +412,15 @@ class Breaker:
 
     def answered(self, now: float) -> None:
         self.open = False
-        self._silent_s = 0.0
+        self.silent_s = 0.0
         self._counted_until = now
 
     def look(self, now: float) -> None:
         """Add up the time without a response so far, and open the breaker if it is too long. Call this regularly while
         a response is outstanding."""
-        self._silent_s += max(now - self._counted_until, 0.0)
+        self.silent_s += max(now - self._counted_until, 0.0)
         self._counted_until = now
-        if not self.open and self._silent_s >= SILENT_S:
+        if not self.open and self.silent_s >= SILENT_S:
             self.open = True
             self._pause_s = PROBE_S_MIN
             self._probe_at = now + self._pause_s

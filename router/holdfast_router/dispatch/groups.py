@@ -50,6 +50,8 @@ class Groups:
         self._due: dict[GroupDispatch, None] = {}
         """The groups to process after all messages of the current event loop iteration have been read."""
         self._expiry: asyncio.TimerHandle | None = None
+        self.has_stalled = False
+        """Whether any lock group is stalled. The value may be ``EXPIRE_EVERY_S`` old."""
 
     def start(self, nodes: Mapping[int, Connection], deliver: Deliver) -> None:
         """Set the open connections by node, and the function ``deliver(group, outcome)`` that responds to callers."""
@@ -179,6 +181,10 @@ class Groups:
         """Schedule every group for processing at the end of the current event loop iteration."""
         for dispatch in self._dispatches.values():
             self._wake(dispatch)
+        self._find_stalled()
+
+    def _find_stalled(self) -> None:
+        self.has_stalled = any(dispatch.is_stalled for dispatch in self.of_locks.values())
 
     def _wake(self, dispatch: GroupDispatch) -> None:
         if not self._due:
@@ -212,6 +218,7 @@ class Groups:
                     self._expiry = self._loop.call_later(EXPIRE_EVERY_S, self._expire)
                 dispatch.expire(now)
                 self._wake(dispatch)
+        self._find_stalled()
 
     def settle(self, group: int) -> None:
         """Deliver a group's outcomes now instead of at the end of the event loop iteration."""

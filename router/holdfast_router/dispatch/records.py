@@ -59,6 +59,8 @@ class PendingBatch(msgspec.Struct, eq=False):
     began_s: float = 0.0
     """The arrival time according to ``perf_counter``. The event loop's clock has only millisecond resolution."""
     trace: BatchObserver | None = None
+    is_unpaid: bool = False
+    """Whether the batch was admitted while its group was stalled. The tenant pays only if the group responds to it."""
 
 
 class GroupRequest(msgspec.Struct):

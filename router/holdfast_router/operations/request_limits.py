@@ -13,12 +13,12 @@ from typing import Any, Final, TypeVar
 from msgspec import Struct
 
 from holdfast.protocol import frames
-from holdfast.protocol.errors import Overloaded
+from holdfast.protocol.errors import HoldfastError, OutcomeUnknown, Overloaded, Unavailable
 from holdfast.protocol.frames import Kind
 from holdfast.protocol.limits import BUSY_RETRY_MS
 
 from ..admission.decision import RateLimitStatus
-from ..admission.limiter import RateLimiter
+from ..admission.limiter import NO_GROUP, RateLimiter
 from .requests import (
     Acquire,
     Batch,
@@ -62,10 +62,11 @@ _KINDS: Final[dict[type[Struct], Kind]] = {
 class _Admitted:
     """An admitted request that counts as in flight. It is a single operation or a batch."""
 
-    __slots__ = ("began", "operations", "tenant")
+    __slots__ = ("began", "lane", "operations", "tenant")
 
-    def __init__(self, tenant: int, operations: int, began: float) -> None:
+    def __init__(self, tenant: int, operations: int, lane: int, began: float) -> None:
         self.tenant = tenant
+        self.lane = lane
         self.operations = operations
         self.began = began
 
@@ -80,27 +81,55 @@ class AdmissionGuard:
         """The requests in flight, oldest first. They share one timer, because most finish long before it fires."""
         self._timer: asyncio.TimerHandle | None = None
 
-    async def admitted(self, tenant: int, asked: Struct, carry_out: Callable[[], Awaitable[T]]) -> T:
+    async def admitted(
+        self, tenant: int, asked: Struct, carry_out: Callable[[], Awaitable[T]], lane: int = NO_GROUP
+    ) -> T:
         """Admit the request and return the result of ``carry_out``. Raises ``Throttled`` if a rate limit is
         exceeded."""
         operations, priority = charge_of(asked)
-        denied = await self._limiter.admit(tenant, operations, priority=priority)
+        denied = await self._limiter.admit(tenant, operations, lane, priority=priority)
         if denied is not None:
             raise denied.error()
-        loop = asyncio.get_running_loop()
-        admitted = _Admitted(tenant, operations, loop.time())
-        self._in_flight[admitted] = None
-        if self._timer is None:
-            self._timer = loop.call_later(IN_FLIGHT_S, self._end_overdue, loop)
+        admitted = self._begin(tenant, operations, lane)
         try:
             return await carry_out()
         finally:
-            if admitted in self._in_flight:
-                self._end(admitted, loop.time())
+            self._end(admitted)
 
-    def _end(self, admitted: _Admitted, now: float) -> None:
-        del self._in_flight[admitted]
-        self._limiter.ended(admitted.tenant, admitted.operations, now - admitted.began)
+    def admit_unpaid(self, tenant: int, asked: Struct, lane: int) -> bool:
+        """Admit a request for a stalled group if its lane has room. If the result is True, call :meth:`unpaid`."""
+        operations, priority = charge_of(asked)
+        return self._limiter.admit_unpaid(tenant, operations, lane, priority=priority)
+
+    async def unpaid(self, tenant: int, asked: Struct, carry_out: Callable[[], Awaitable[T]], lane: int) -> T:
+        """Return the result of ``carry_out``, and then charge the operations to which the group has responded."""
+        admitted = self._begin(tenant, charge_of(asked)[0], lane)
+        outcome: object = None
+        try:
+            outcome = result = await carry_out()
+            return result
+        except HoldfastError as error:
+            outcome = error
+            raise
+        finally:
+            self._end(admitted)
+            outcomes = outcome if isinstance(outcome, list) else [outcome]
+            if answered := sum(not isinstance(each, Unavailable | OutcomeUnknown | None) for each in outcomes):
+                self._limiter.charge_unpaid(tenant, answered)
+
+    def _begin(self, tenant: int, operations: int, lane: int) -> _Admitted:
+        loop = asyncio.get_running_loop()
+        admitted = _Admitted(tenant, operations, lane, loop.time())
+        self._in_flight[admitted] = None
+        if self._timer is None:
+            self._timer = loop.call_later(IN_FLIGHT_S, self._end_overdue, loop)
+        return admitted
+
+    def _end(self, admitted: _Admitted) -> None:
+        if admitted in self._in_flight:
+            del self._in_flight[admitted]
+            took_s = asyncio.get_running_loop().time() - admitted.began
+            self._limiter.ended(admitted.tenant, admitted.operations, took_s, admitted.lane)
 
     def _end_overdue(self, loop: asyncio.AbstractEventLoop) -> None:
         """Stop counting the requests that have been in flight for longer than ``IN_FLIGHT_S``."""
@@ -112,7 +141,7 @@ class AdmissionGuard:
             if left_s > 0:
                 self._timer = loop.call_later(left_s, self._end_overdue, loop)
                 return
-            self._end(first, now)
+            self._end(first)
 
     def close(self) -> None:
         if self._timer is not None:

@@ -19,6 +19,11 @@ from ..dispatch.records import PendingBatch
 
 OUTSTANDING_MAX = 256
 """The limit on requests in flight per connection. At the limit, reading pauses until half of them have completed."""
+STALLED_OUTSTANDING_MAX: Final = OUTSTANDING_MAX // 2
+"""The number of requests in flight from which a connection's batches for a stalled group are rejected at once.
+
+They would otherwise pause the connection, and with it the batches for all other groups.
+"""
 
 
 _numbers = count()
@@ -66,8 +71,8 @@ class ClientConnection:
         """The usage meter of the caller's API key, set by the handshake. The router's own requests are counted
         elsewhere."""
         self.outstanding = 0
-        self.admitted = 0
-        """The number of operations in flight that the rate limiter has admitted."""
+        self.admitted: dict[int, int] = {}
+        """The number of operations in flight that the rate limiter has admitted, by group."""
         self.budgeted: dict[PendingBatch, tuple[PriorityRequest, OperationBatch]] = {}
         """The connection's priority batches in flight whose cost the tenant's priority budget has computed."""
         self.paused = False
@@ -90,17 +95,15 @@ class ClientConnection:
         self.principal = principal
         self.kinds_allowed = kinds_allowed(principal)
 
-    def answered(self, operations: int = 0) -> None:
-        """Count a request as completed. ``operations`` is the number of its operations that were admitted."""
+    def answered(self) -> None:
+        """Count a request as completed."""
         self.outstanding -= 1
-        self.admitted -= operations
         if self.paused:
             self.read_or_not()
 
-    def asked(self, operations: int = 0) -> None:
-        """Count a new request as in flight. ``operations`` is the number of its operations that were admitted."""
+    def asked(self) -> None:
+        """Count a new request as in flight."""
         self.outstanding += 1
-        self.admitted += operations
         if self.outstanding >= OUTSTANDING_MAX:
             self.read_or_not()
 
@@ -140,10 +143,14 @@ class ClientConnection:
     def unwatched(self, group: int, request: int, refusal: Refusal) -> None:
         self.refuse(group, request, refusal)
 
-    def refuse(self, group: int, request: int, refusal: Refusal) -> None:
+    def refuse_without_penalty(self, group: int, request: int, refusal: Refusal) -> None:
+        """Reject a request without counting it as an early retry."""
         self.connection.send(Msg.REFUSED, group, request, encode(refusal))
         if self.meter.refused(refusal):
             self.meter.seen(self.host, asyncio.get_running_loop().time())
+
+    def refuse(self, group: int, request: int, refusal: Refusal) -> None:
+        self.refuse_without_penalty(group, request, refusal)
         if refusal.retry_after_ms and not self.penalized and not self.is_router:
             loop = asyncio.get_running_loop()
             if self.retry_abuse.refused(group, refusal.retry_after_ms, loop.time()):

@@ -44,7 +44,7 @@ from ..meta.client import InternalCall
 from ..meta.directory import Directory
 from ..operation_kinds import LOOKING_AT_MANY, NAMING_PREFIX, PRIVATE_READS, READS, WITHOUT_META, WRITES
 from ..traces.tracer import Tracer
-from .connection import ClientConnection
+from .connection import STALLED_OUTSTANDING_MAX, ClientConnection
 from .listener import Routes
 from .priority import is_vital, leases_of, only_withdraws_offers, results_of
 from .watches import Watches
@@ -56,6 +56,16 @@ DECODED_BYTES: Final = 256
 BUDGET_WAIT_PART: Final = 0.9
 """How long a batch may wait for the priority budget, as a fraction of the time until its deadline. The limit lets a
 rejection reach the client in time."""
+REFUSAL_DELAY_S: Final = 0.25
+"""How long the router delays the rejection of a batch that an outage has caused.
+
+Meanwhile the batch occupies the client's window for that group. SDKs of every version therefore send a few large
+batches instead of many small ones, and stay within the retry budget that older SDKs share among all groups.
+"""
+REFUSAL_MARGIN_S: Final = 0.25
+"""The time that a delayed rejection leaves before the batch's deadline. After the deadline, the client would have to
+report an unknown outcome."""
+CROWDED_RETRY_MS: Final = 250
 
 _WITHDRAW: Final = int(Kind.WITHDRAW)
 _CLAIM: Final = int(Kind.CLAIM)
@@ -135,6 +145,8 @@ class Requests:
         tracer = self._tracer
         if decoded.traced or (tracer.ratio and not caller.is_router and random() < tracer.ratio):  # noqa: S311
             batch.trace = tracer.begin_batch(group, batch, bytes(decoded.traced), own=caller.is_router)
+        if dispatch.is_stalled and self._on_stalled(caller, dispatch, batch):
+            return
         refusal = dispatch.send_queues[kind].refusal(batch) if dispatch.unanswered else None
         if refusal is not None:
             self._count_refused(dispatch, tenant.number, refusal, operations)
@@ -153,16 +165,35 @@ class Requests:
                 or self._ask_budget(caller, group, batch, tenant.quotas.rate)
             ):
                 return
-            decision = self._limiter.ask(tenant.number, operations, priority=priority)
+            decision = self._limiter.ask(tenant.number, operations, group, priority=priority)
             if decision is LATER:
                 caller.asked()
-                self._limiter.wait(tenant.number, operations, partial(self._decided, caller, group, batch))
+                self._limiter.wait(tenant.number, operations, partial(self._decided, caller, group, batch), group)
                 return
             if decision is not None:
                 self._refuse(caller, group, batch, refusal_of(decision.error()))
                 return
-        caller.asked(operations)
+        caller.asked()
         self._carry(caller, group, batch, looked=True)
+
+    def _on_stalled(self, caller: ClientConnection, dispatch: GroupDispatch, batch: PendingBatch) -> bool:
+        """Admit or reject a batch for a stalled group without using anything that the caller needs in other groups.
+
+        Return False if the batch must take the usual path instead.
+        """
+        group = dispatch.group
+        if caller.is_router or (batch.kind == _READ and not batch.priority and self.read_refusal(batch.tenant)):
+            return False
+        if caller.outstanding >= STALLED_OUTSTANDING_MAX:
+            dispatch.refusals[Code.UNAVAILABLE] += batch.operations
+            text = f"group {group} does not respond, and this connection has too many requests in flight"
+            self._refuse(caller, group, batch, Refusal(Code.UNAVAILABLE, text, CROWDED_RETRY_MS))
+            return True
+        batch.is_unpaid = self._limiter.admit_unpaid(batch.tenant, batch.operations, group, priority=batch.priority)
+        if batch.is_unpaid:
+            caller.asked()
+            self._carry(caller, group, batch, looked=False)
+        return batch.is_unpaid
 
     def _ask_budget(self, caller: ClientConnection, group: int, batch: PendingBatch, rate: int) -> bool:
         """Return whether a priority batch may proceed now. If not, the batch is waiting or has been rejected."""
@@ -195,7 +226,7 @@ class Requests:
     ) -> None:
         """Forward or reject a priority batch that has waited for the budget."""
         if error is None and batch.tenant in self._directory.tenants:
-            self._limiter.ask(batch.tenant, batch.operations, priority=True)
+            self._limiter.ask(batch.tenant, batch.operations, group, priority=True)
             self._decided(caller, group, batch, None)
             return
         caller.answered()
@@ -218,9 +249,24 @@ class Requests:
 
     def _refuse(self, caller: ClientConnection, group: int, batch: PendingBatch, refusal: Refusal) -> None:
         self._settle_budget(caller, batch, None)
-        caller.refuse(group, batch.request, refusal)
+        self._send_refusal(caller, group, batch, refusal)
         if batch.trace is not None:
             self._tracer.end_batch(batch, caller.connection, refusal)
+
+    def _send_refusal(self, caller: ClientConnection, group: int, batch: PendingBatch, refusal: Refusal) -> None:
+        """Send a rejection. If an outage is the cause, delay it instead of penalizing the whole connection."""
+        is_outage = refusal.code == Code.UNAVAILABLE or self._groups.of_locks[group].is_stalled
+        if not (is_outage and refusal.retry_after_ms):
+            caller.refuse(group, batch.request, refusal)
+            return
+        delay_s = min(REFUSAL_DELAY_S, batch.deadline - REFUSAL_MARGIN_S - self._loop.time())
+        if delay_s <= 0 or caller.outstanding >= STALLED_OUTSTANDING_MAX:
+            caller.refuse_without_penalty(group, batch.request, refusal)
+            return
+        caller.asked()
+        left_ms = max(refusal.retry_after_ms - int(1000 * delay_s), 1)
+        delayed = msgspec.structs.replace(refusal, retry_after_ms=left_ms)
+        self._loop.call_later(delay_s, _send_delayed, caller, group, batch.request, delayed)
 
     def _count_refused(self, dispatch: GroupDispatch, tenant: int, refusal: Refusal, operations: int) -> None:
         """Count operations that were rejected because of overload. The tenant is not charged for them."""
@@ -229,10 +275,9 @@ class Requests:
 
     def _decided(self, caller: ClientConnection, group: int, batch: PendingBatch, decision: Decision) -> None:
         """Forward or reject a batch that has waited for the rate limiter's decision."""
-        if decision is None:
-            caller.admitted += batch.operations
         if caller.connection.closed:
-            self._end_all(caller)
+            if decision is None:
+                self._limiter.ended(batch.tenant, batch.operations, 0.0, group)
         elif decision is not None:
             caller.answered()
             self._refuse(caller, group, batch, refusal_of(decision.error()))
@@ -259,11 +304,13 @@ class Requests:
             if self._loop.time() >= self._directory.fresh_until and kinds.translate(None, WITHOUT_META):
                 self._directory.check_fresh()
         except HoldfastError as error:
-            caller.answered(batch.operations)
+            caller.answered()
             if not caller.is_router:
-                self._limiter.ended(batch.tenant, batch.operations, 0.0)
+                self._limiter.ended(batch.tenant, batch.operations, 0.0, group)
             self._refuse(caller, group, batch, refusal_of(error))
             return
+        if not caller.is_router:
+            caller.admitted[group] = caller.admitted.get(group, 0) + batch.operations
         meter = caller.meter
         meter.addresses[caller.host] = batch.arrived
         if batch.kind == _READ:
@@ -272,7 +319,7 @@ class Requests:
             meter.writes += batch.operations
         if batch.kind == _READ and kinds.translate(None, LOOKING_AT_MANY) != kinds:
             batch.looks = kinds
-        if decoded.options and _CLAIM in kinds:
+        if decoded.options and _CLAIM in kinds and not batch.is_unpaid:
             self._limiter.charge(batch.tenant, _claimed_names(decoded) // CLAIMED_NAMES_PER_OPERATION)
         if self._tracer.waiting and _CANCEL in kinds:
             self._tracer.on_cancels(batch.tenant, group, decoded)
@@ -290,9 +337,10 @@ class Requests:
     def _end_all(self, caller: ClientConnection) -> None:
         """End all operations in flight of a caller that has disconnected."""
         assert caller.principal is not None
-        operations, caller.admitted = caller.admitted, 0
-        if operations and not caller.is_router:
-            self._limiter.ended(caller.principal.tenant, operations, 0.0)
+        admitted, caller.admitted = caller.admitted, {}
+        for group, operations in admitted.items():
+            if operations:
+                self._limiter.ended(caller.principal.tenant, operations, 0.0, group)
 
     def on_watch(self, caller: ClientConnection, group: int, request: int, body: bytes) -> None:
         assert self._checker is not None, "handshakes complete only after the slot table is known"
@@ -381,20 +429,30 @@ class Requests:
             self._charge_read(caller, batch.tenant, len(outcome.answers))
         if caller.connection.closed:
             return  # The caller's operations in flight were ended when it disconnected.
-        caller.answered(batch.operations)
+        caller.answered()
         if not caller.is_router:
-            self._limiter.ended(batch.tenant, batch.operations, self._loop.time() - batch.arrived)
+            caller.admitted[group] -= batch.operations
+            took_s = 0.0 if outcome.answers is None else self._loop.time() - batch.arrived
+            self._limiter.ended(batch.tenant, batch.operations, took_s, group)
+            if batch.is_unpaid and outcome.answers is not None:
+                self._limiter.charge_unpaid(batch.tenant, batch.operations)
         if caller.budgeted:
             self._settle_budget(caller, batch, outcome.answers)
         if outcome.answers is not None:
             self._routes.learn(group, batch, caller, outcome.answers)
             caller.connection.send(_ANSWERS, group, batch.request, outcome.answers)
         elif outcome.refusal is not None:
-            caller.refuse(group, batch.request, outcome.refusal)
+            self._send_refusal(caller, group, batch, outcome.refusal)
         took_s = perf_counter() - batch.began_s
         self._tracer.durations[batch.tenant].add(took_s)
         if batch.trace is not None:
             self._tracer.end_batch(batch, caller.connection, outcome.answers or outcome.refusal, took_s)
+
+
+def _send_delayed(caller: ClientConnection, group: int, request: int, refusal: Refusal) -> None:
+    caller.answered()
+    if not caller.connection.closed:
+        caller.refuse_without_penalty(group, request, refusal)
 
 
 NO_SLOT = b"\xff\xff"

@@ -20,11 +20,11 @@ class RateLimiter:
         self.in_flight = 0
         self.took_s: list[float] = []
 
-    async def admit(self, tenant: int, operations: int, *, priority: bool = False) -> Denied | None:
+    async def admit(self, tenant: int, operations: int, lane: int, *, priority: bool = False) -> Denied | None:
         self.in_flight += operations
         return None
 
-    def ended(self, tenant: int, operations: int, took_s: float) -> None:
+    def ended(self, tenant: int, operations: int, took_s: float, lane: int) -> None:
         self.in_flight -= operations
         self.took_s.append(took_s)
 

@@ -29,6 +29,7 @@ class _Group:
 
     def __init__(self, refusal: Refusal | None = BUSY) -> None:
         self.unanswered = True
+        self.is_stalled = False
         self.send_queues = dict.fromkeys((Msg.OPS, Msg.READ), self)
         self.refusals: Counter[int] = Counter()
         self.looks = 0
@@ -53,8 +54,8 @@ async def test_batch_rejected_for_load_is_not_charged(*, has_room: bool, known: 
         limiter=cast(
             Any,
             SimpleNamespace(
-                ask=lambda tenant, operations, priority: LATER,
-                wait=lambda tenant, operations, decided: charged.append(operations),
+                ask=lambda tenant, operations, lane, priority: LATER,
+                wait=lambda tenant, operations, decided, lane: charged.append(operations),
                 overloaded=lambda tenant, operations: overloaded.append((tenant, operations)),
             ),
         ),
@@ -107,8 +108,8 @@ class _Caller:
             limiter=cast(
                 Any,
                 SimpleNamespace(
-                    ask=lambda tenant, count, priority: LATER,
-                    wait=lambda tenant, count, decided: self.admitted.append(count),
+                    ask=lambda tenant, count, lane, priority: LATER,
+                    wait=lambda tenant, count, decided, lane: self.admitted.append(count),
                     overloaded=lambda tenant, count: self.overloaded.update({tenant: count}),
                 ),
             ),
