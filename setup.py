@@ -26,7 +26,8 @@ COMPILED = {
         raft/host raft/links raft/log raft/member raft/replica raft/replication raft/segments
         machine/account machine/acquire machine/backlog machine/claims machine/client_table machine/dispatch
         machine/expiry machine/lease_table machine/leases machine/lock_table machine/name_index machine/release
-        machine/responses machine/row_table machine/rows machine/timers machine/tree machine/work
+        machine/responses machine/row_table machine/rows machine/sorted_keys machine/timers machine/tree
+        machine/work
     """,
     "router/holdfast_router": """
         admission/limiter

@@ -112,14 +112,18 @@ class Formation(FormationFile, frozen=True):
         return MetaRecord(1, self.cluster, self.nodes, self.groups, SlotTable(1, self.slots), self.tenants)
 
     def genesis(self, group: int) -> Genesis:
-        slots = tuple(slot for slot, owner in enumerate(unpack_slots(self.slots)) if owner == group)
-        groups = [record.group for record in self.groups if record.group != META_GROUP]
-        quota_shares = tuple(
-            first_shares(tenant.number, tenant.quotas, groups)[group]
-            for tenant in self.tenants
-            if tenant.number != OPERATOR
-        )
-        return Genesis(self.cluster, group, slots, quota_shares, self.first_level)
+        return self.geneses()[group]
+
+    def geneses(self) -> dict[int, Genesis]:
+        """Return the genesis of every lock group. This takes no longer than computing one of them."""
+        slots: dict[int, list[int]] = {record.group: [] for record in self.groups if record.group != META_GROUP}
+        for slot, owner in enumerate(unpack_slots(self.slots)):
+            slots[owner].append(slot)
+        shares = [first_shares(each.number, each.quotas, slots) for each in self.tenants if each.number != OPERATOR]
+        return {
+            group: Genesis(self.cluster, group, tuple(owned), tuple(of[group] for of in shares), self.first_level)
+            for group, owned in slots.items()
+        }
 
 
 class NewCluster(NamedTuple):
@@ -379,16 +383,18 @@ def place_slots(groups: Iterable[int]) -> list[int]:
     If a slot's group is full, the slot goes to the next group on the ring that has room. Adding a 17th group moves 7%
     of the slots; the minimum would be 6%.
     """
-    numbers = {f"group-{group}": group for group in sorted(groups)}
-    ring = HashRing(nodes=list(numbers), hash_fn="ketama", vnodes=VIRTUAL_NODES)
-    points = [(position, numbers[name]) for position, name in ring.get_points()]
-    positions = [position for position, _ in points]
-    share, extra = divmod(SLOTS, len(numbers))
-    load = dict.fromkeys(numbers.values(), 0)
+    load = dict.fromkeys(sorted(groups), 0)
+    owners: dict[int, int] = {}
+    for group in load:
+        # A ring inserts each point into a sorted list, so one ring for all groups would take quadratic time.
+        ring = HashRing(nodes=[f"group-{group}"], hash_fn="ketama", vnodes=VIRTUAL_NODES)
+        owners.update((position, group) for position, _ in ring.get_points())
+    positions = sorted(owners)
+    share, extra = divmod(SLOTS, len(load))
     placed = []
     for slot in range(SLOTS):
         at = bisect(positions, ring.hashi(f"slot-{slot}"))
-        while load[group := points[at % len(points)][1]] >= share + (extra > 0):
+        while load[group := owners[positions[at % len(positions)]]] >= share + (extra > 0):
             at += 1
         load[group] += 1
         extra -= load[group] > share

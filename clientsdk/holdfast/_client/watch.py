@@ -39,7 +39,7 @@ class Watching:
             await waiter
         if not changed:
             raise StopAsyncIteration
-        return lock_info(changed.pop(next(iter(changed))))
+        return lock_info(self._watch.take())
 
     async def aclose(self) -> None:
         """Stop watching. A pending ``anext`` raises ``StopAsyncIteration``."""

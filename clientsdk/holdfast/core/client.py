@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Callable
+from functools import lru_cache
 from heapq import heappop
 from math import inf
 from random import Random
@@ -17,6 +18,7 @@ from holdfast.protocol.names import slot_of
 from holdfast.protocol.permissions import check_operations, kinds_allowed
 from holdfast.protocol.tenants import KeyRole, Principal
 
+from .channel import WriteChannel
 from .clocks import Clocks
 from .lease import AbstractHold, GroupClient, Lease
 from .runtime import REQUEST_MAX, Driver, Receiver, Runtime, Waiter, Wheel, fail, settle
@@ -38,6 +40,33 @@ DEAD_MS: Final = 2000.0
 """The time after which the client drops a connection whose router does not respond to pings."""
 
 _SLOT_GROUPS: Final = struct.Struct(f"<{SLOTS}H")
+
+
+@lru_cache(maxsize=4)
+def _layout(packed: bytes) -> tuple[list[int], list[int]]:
+    """Return the groups of a slot table in ascending order, and for each slot the position of its group in that list.
+
+    The clients of a process share these lists and never change them. A router has a client for each active tenant.
+    """
+    owners = _SLOT_GROUPS.unpack(packed)
+    positions = {number: at for at, number in enumerate(sorted(set(owners)))}
+    return list(positions), [positions[number] for number in owners]
+
+
+class _Detached:
+    """The driver of a client that was discarded."""
+
+    def send(self, kind: int, group: int, request: int, body: bytes) -> None:
+        """Do nothing."""
+
+    def flush_soon(self) -> None:
+        """Do nothing."""
+
+    def wake(self, due_ms: float) -> None:
+        """Do nothing."""
+
+    def drop(self, why: str) -> None:
+        """Do nothing."""
 
 
 class RegisteredSession(Protocol):
@@ -86,8 +115,8 @@ class ClientCore(Runtime):
         self.groups: dict[int, GroupClient] = {}
         self.sessions: dict[bytes, RegisteredSession] = {}
         """The sessions that hold or await a lock, by session id."""
-        self._owners: list[GroupClient] = []
-        """The group that owns each slot. The list is empty until the slot table arrives."""
+        self._owners: list[int] = []
+        """The position in ``_all_groups`` of each slot's group. The list is empty until the slot table arrives."""
         self._all_groups: list[GroupClient] = []
         self.ready = False
         """Whether the slot table has arrived, so that operations can be routed."""
@@ -111,7 +140,7 @@ class ClientCore(Runtime):
         return found
 
     def group_of(self, name: str) -> GroupClient:
-        return self._owners[slot_of(self.tenant, name)]
+        return self._all_groups[self._owners[slot_of(self.tenant, name)]]
 
     def all_groups(self) -> list[GroupClient]:
         """Return every group that owns a slot."""
@@ -200,13 +229,23 @@ class ClientCore(Runtime):
         """Whether every request has its response, so that the client can be saved."""
         return not self.busy and all(group.writes.watermark == group.writes.next_seq for group in self.groups.values())
 
-    def save(self) -> SavedClient:
+    def registrations(self) -> list[SavedGroup]:
+        """Return the client's registrations, with which another client can continue after this one has stopped."""
         assert self.is_settled, "cannot save a client that has pending requests"
-        groups = self.groups.values()
-        saved = [SavedGroup(group.number, group.writes.client, group.writes.next_seq) for group in groups]
-        owners = _SLOT_GROUPS.pack(*(group.number for group in self._owners)) if self.ready else b""
+        channels = [group.writes for group in self.groups.values()]
+        return [SavedGroup(writes.group, writes.client, writes.next_seq) for writes in channels if writes.client]
+
+    def adopt(self, registrations: list[SavedGroup]) -> None:
+        for each in registrations:
+            group = self.group(each.group)
+            group.writes.registered(each.client)
+            group.writes.next_seq = each.next_seq
+            group.reads.client = each.client
+
+    def save(self) -> SavedClient:
+        owners = _SLOT_GROUPS.pack(*(self._all_groups[at].number for at in self._owners)) if self.ready else b""
         table = SlotTable(self.table_version, owners) if self.ready else None
-        return SavedClient(self.tenant, self.signing_key, table, saved, self._clocks.ahead_ms)
+        return SavedClient(self.tenant, self.signing_key, table, self.registrations(), self._clocks.ahead_ms)
 
     def resume(self, saved: SavedClient) -> None:
         """Restore the saved state. Call this before connecting and before resuming any hold."""
@@ -215,11 +254,7 @@ class ClientCore(Runtime):
         if saved.table is not None:
             # Resumed holds may need the slot table before a router is connected.
             self._place(saved.table)
-        for each in saved.groups:
-            group = self.group(each.group)
-            group.writes.registered(each.client)
-            group.writes.next_seq = each.next_seq
-            group.reads.client = each.client
+        self.adopt(saved.groups)
 
     def close(self) -> None:
         """End all leases locally, stop sending, and fail all pending calls."""
@@ -236,6 +271,19 @@ class ClientCore(Runtime):
             for lease in list(group.leases.values()):
                 lease.end(Reason.RELEASED, "the client was closed")
         self.connected = False
+
+    def discard(self) -> None:
+        """Close a client that will not be used again, and break its reference cycles.
+
+        A server freezes its long-lived objects (``gc.freeze``), so only reference counting can free them.
+        """
+        self.close()
+        detached = self.driver = _Detached()
+        self.leases, self.waits = Wheel(detached.wake), Wheel(detached.wake)
+        for group in self.groups.values():
+            group.writes = WriteChannel(self, group.number, detached.flush_soon)
+        self.groups, self._all_groups, self._later = {}, [], []
+        self._requests.clear()
 
     def forked(self) -> None:
         """Disable this copy of the client in a forked child, without affecting the parent's locks."""
@@ -296,8 +344,8 @@ class ClientCore(Runtime):
 
     def _place(self, table: SlotTable) -> None:
         self.table_version = table.version
-        self._owners = [self.group(number) for number in _SLOT_GROUPS.unpack(table.groups)]
-        self._all_groups = sorted(set(self._owners), key=lambda group: group.number)
+        numbers, self._owners = _layout(table.groups)
+        self._all_groups = [self.group(number) for number in numbers]
         self.ready = True
         for watch in self.watches:
             watch.place()

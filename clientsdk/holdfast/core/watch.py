@@ -7,6 +7,7 @@ linearizable reads.
 
 from __future__ import annotations
 
+from collections import OrderedDict
 from hashlib import blake2b
 from typing import Any, Final
 
@@ -73,7 +74,7 @@ _FREE: Final = _digest(LockView("", 0, 0, []))
 class Watch:
     """A watch on one name or, with ``prefix``, on all names that start with ``target``.
 
-    Take the changes from :attr:`changed`, and call :meth:`wait` when it is empty.
+    Call :meth:`take` while :attr:`changed` has entries, and :meth:`wait` when it is empty.
     """
 
     def __init__(self, core: ClientCore, target: str, *, prefix: bool, patient: bool = True) -> None:
@@ -85,7 +86,7 @@ class Watch:
         self.target = target
         self.prefix = prefix
         self.patient = patient
-        self.changed: dict[str, LockView] = {}
+        self.changed: OrderedDict[str, LockView] = OrderedDict()
         """The latest state of each lock that has changed since it was last reported."""
         self._error: HoldfastError | None = None
         self._waiter: Waiter | None = None
@@ -96,6 +97,10 @@ class Watch:
     @property
     def lives(self) -> bool:
         return self in self.core.watches
+
+    def take(self) -> LockView:
+        """Remove and return the oldest entry of :attr:`changed`."""
+        return self.changed.popitem(last=False)[1]
 
     def wait(self, waiter: Waiter) -> None:
         """Complete the waiter when :attr:`changed` is not empty or the watch has ended. Fail it if the watch failed."""
@@ -108,11 +113,10 @@ class Watch:
             return  # This method is called again when the slot table arrives.
         groups = self.core.all_groups() if self.prefix else [self.core.group_of(self.target)]
         numbers = [group.number for group in groups]
-        for part in [part for part in self._parts if part.group not in numbers]:
-            part.leave()
-            self._parts.remove(part)
-        known = {part.group for part in self._parts}
-        self._parts += [_Part(self, number) for number in numbers if number not in known]
+        known = {part.group: part for part in self._parts}
+        for number in sorted(known.keys() - set(numbers)):
+            known[number].leave()
+        self._parts = [known[number] if number in known else _Part(self, number) for number in numbers]
 
     def connected(self) -> None:
         """Subscribe again over a new connection, whose router does not know this watch."""

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+from collections import OrderedDict, deque
 from collections.abc import Callable, Iterable
 from random import SystemRandom
 from typing import Final, Protocol, TypeVar
+from weakref import WeakValueDictionary
 
 import msgspec
 
@@ -14,9 +16,11 @@ from holdfast.core.call import LeaseAnswer, LeaseCall
 from holdfast.core.client import ClientCore
 from holdfast.core.lease import GroupClient
 from holdfast.core.refusals import refusal
+from holdfast.core.saved import SavedGroup
 from holdfast.core.trace import TraceContext
 from holdfast.errors import Unavailable
 from holdfast.protocol.frames import Kind, Options, Status, encode
+from holdfast.protocol.limits import CLIENT_IDLE_MS
 from holdfast.protocol.messages import GroupRole, Msg, SlotTable
 from holdfast.protocol.stream import Connection
 from holdfast.protocol.tenants import KeyRole, Principal
@@ -30,6 +34,15 @@ TIMEOUT_MS: Final = 5_000.0
 Answer = LeaseAnswer
 FAREWELL_S: Final = 0.5
 """The time that ``close`` waits for the groups to cancel waiting requests."""
+IDLE_S: Final = 20.0
+"""The interval between sweeps. A link is dropped when it has not been used for a whole interval."""
+NEW_LINKS_MAX: Final = 32
+"""The number of links that are kept for tenants that have not shown that they call regularly.
+
+An older one is dropped without waiting for a sweep. If its tenant returns, the next link stays until it is idle.
+"""
+DROPPED_PER_TURN: Final = 100
+"""The most links that a sweep drops before it lets the event loop do other work."""
 
 
 class LocalConnection(Connection):
@@ -92,6 +105,9 @@ class LocalLink:
         except TimeoutError:
             pass  # The remaining leases will expire.
         self.core.close()
+        self.disconnect()
+
+    def disconnect(self) -> None:
         self._connection.closed = True
         if self._timer is not None:
             self._timer.cancel()
@@ -125,39 +141,123 @@ class LocalLink:
             self.core.start(self.core.tenant)
 
 
+class Use:
+    """A reason to keep a tenant's links. It lasts for as long as something refers to this object."""
+
+    __slots__ = ("__weakref__",)
+
+    def __call__(self) -> None:
+        """Do nothing. This method allows a list of callbacks to keep the object alive."""
+
+
+class Uses:
+    """The tenants for which a request may still refer to a link, even if the link itself has nothing to do."""
+
+    def __init__(self) -> None:
+        self._uses: WeakValueDictionary[int, Use] = WeakValueDictionary()
+
+    def __contains__(self, tenant: int) -> bool:
+        return tenant in self._uses
+
+    def of(self, tenant: int) -> Use:
+        use = self._uses.get(tenant)
+        if use is None:
+            use = self._uses[tenant] = Use()
+        return use
+
+
 class Links:
-    """The :class:`LocalLink` of each tenant, which is created on the tenant's first request."""
+    """The :class:`LocalLink` of each active tenant. A request creates the link, and an idle link is dropped.
+
+    A tenant's next link continues with the registrations of the dropped one, so returning costs no Raft log entry.
+    """
 
     def __init__(
-        self, listener: ClientListener, table: Callable[[], SlotTable | None], roles: Callable[[], list[GroupRole]]
+        self,
+        listener: ClientListener,
+        table: Callable[[], SlotTable | None],
+        roles: Callable[[], list[GroupRole]],
+        uses: Uses,
     ) -> None:
         self._listener = listener
         self._table = table
         self._roles = roles
+        self._uses = uses
         self._links: dict[int, LocalLink] = {}
+        self._new: deque[int] = deque()
+        """The latest tenants that got a link after a long absence, oldest first."""
+        self._recent: set[int] = set()
+        """The tenants that have used their link since the last sweep."""
+        self._dropped: OrderedDict[int, tuple[float, list[SavedGroup]]] = OrderedDict()
+        """The time at which each tenant's link was dropped, and its registrations, oldest first."""
+        self._timer: asyncio.TimerHandle | None = None
         self._leaving: set[asyncio.Task[None]] = set()
         self._closed = False
 
     def core(self, tenant: int) -> ClientCore:
+        """Return the tenant's client. To use it after an ``await``, keep a reference to the tenant's :class:`Use`."""
         if self._closed:
             raise Unavailable("this router is stopping: try another one")
-        found = self._links.get(tenant)
-        if found is None:
-            table = self._table()
-            if table is None:
-                raise Unavailable("this router has not reached the meta group yet: try another one")
-            found = self._links[tenant] = LocalLink(tenant, self._listener, table, self._roles())
-        return found.core
+        link = self._links.get(tenant) or self._open(tenant)
+        self._recent.add(tenant)
+        return link.core
+
+    def _open(self, tenant: int) -> LocalLink:
+        table = self._table()
+        if table is None:
+            raise Unavailable("this router has not reached the meta group yet: try another one")
+        if len(self._new) >= NEW_LINKS_MAX:
+            self._drop_if_idle(self._new.popleft())
+        link = self._links[tenant] = LocalLink(tenant, self._listener, table, self._roles())
+        if tenant in self._dropped:
+            link.core.adopt(self._dropped.pop(tenant)[1])
+        else:
+            self._new.append(tenant)
+        if self._timer is None:
+            self._timer = asyncio.get_running_loop().call_later(IDLE_S, self._sweep)
+        return link
+
+    def _sweep(self) -> None:
+        """Drop the links that were not used since the last sweep, and the registrations that have expired."""
+        idle = self._links.keys() - self._recent
+        self._recent = set()
+        self._drop_some(list(idle))
+
+    def _drop_some(self, idle: list[int]) -> None:
+        for tenant in idle[-DROPPED_PER_TURN:]:
+            if tenant not in self._recent:
+                self._drop_if_idle(tenant)
+        del idle[-DROPPED_PER_TURN:]
+        expired_ms = boottime_ms() - CLIENT_IDLE_MS
+        while self._dropped and next(iter(self._dropped.values()))[0] < expired_ms:
+            self._dropped.popitem(last=False)
+        loop = asyncio.get_running_loop()
+        if idle:
+            self._timer = loop.call_later(0.001, self._drop_some, idle)
+        else:
+            self._timer = loop.call_later(IDLE_S, self._sweep) if self._links or self._dropped else None
+
+    def _drop_if_idle(self, tenant: int) -> None:
+        link = self._links.get(tenant)
+        if link is not None and tenant not in self._uses and not link.core.is_engaged and link.core.is_settled:
+            self._dropped[tenant] = (boottime_ms(), link.core.registrations())
+            self._links.pop(tenant).disconnect()
+            link.core.discard()
 
     def forget(self, tenants: Iterable[int]) -> None:
         """Close the links of tenants that were deleted."""
-        for link in [self._links.pop(tenant) for tenant in tenants if tenant in self._links]:
-            leaving = asyncio.ensure_future(link.close())
-            self._leaving.add(leaving)
-            leaving.add_done_callback(self._leaving.discard)
+        for tenant in tenants:
+            self._drop_if_idle(tenant)
+            self._dropped.pop(tenant, None)
+            if tenant in self._links:
+                leaving = asyncio.ensure_future(self._links.pop(tenant).close())
+                self._leaving.add(leaving)
+                leaving.add_done_callback(self._leaving.discard)
 
     async def close(self) -> None:
         self._closed = True
+        if self._timer is not None:
+            self._timer.cancel()
         await asyncio.gather(*self._leaving, *(link.close() for link in self._links.values()))
         self._links.clear()
 

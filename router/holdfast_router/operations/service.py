@@ -9,6 +9,7 @@ from functools import partial
 from hashlib import blake2b
 from itertools import zip_longest
 from typing import TypeVar
+from weakref import WeakKeyDictionary
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -33,7 +34,7 @@ from ..sdk.listener import ClientListener
 from .callers import Caller, uncancel
 from .error_statuses import problem_of
 from .holdings import Holding
-from .local_link import Links
+from .local_link import Links, Use, Uses
 from .locks import LockOperations
 from .priority import within_budget
 from .request_limits import AdmissionGuard, is_read
@@ -107,8 +108,11 @@ class Operations:
         self._note = note
         self._administration = administration
         self._meters = administration.meters
-        self._links = Links(listener, table, roles)
-        self._holding_links = Links(listener, table, roles)
+        self._uses = Uses()
+        self._holdings: WeakKeyDictionary[Holding, Use] = WeakKeyDictionary()
+        """The holdings that still exist. Each of them keeps its tenant's links."""
+        self._links = Links(listener, table, roles, self._uses)
+        self._holding_links = Links(listener, table, roles, self._uses)
         """The internal clients for ``/v1/hold``.
 
         A release by LockID goes through a different client. Even below level 5, the group therefore treats that release
@@ -142,16 +146,22 @@ class Operations:
 
     async def _admitted(self, caller: Caller, asked: A, carry_out: Callable[[Caller, A], Awaitable[R]]) -> R:
         outcome: object = None
+        use = self._uses.of(caller.tenant)
         try:
             if is_read(asked) and (throttled := self._read_refusal(caller.tenant)) is not None:
                 raise throttled
             admitted = partial(self._admission.admitted, caller.tenant, asked, partial(carry_out, caller, asked))
             outcome = result = await within_budget(self._budgets, caller, asked, admitted)
+            if isinstance(result, Holding):
+                self._holdings[result] = use
             return result
         except HoldfastError as error:
             outcome = refusal_of(error)
             raise
         finally:
+            if caller.untold:
+                caller.untold.append(use)  # Undoing a grant needs the link that acquired it.
+            del use  # The traceback of an error keeps this frame.
             self._count(caller, asked, outcome)
 
     def _count(self, caller: Caller, asked: Struct, outcome: object) -> None:

@@ -56,7 +56,7 @@ class Shown:
         if not watch.changed:
             raise StopAsyncIteration  # The watch was closed in the meantime.
         self._told()
-        return lock_state(watch.changed.pop(next(iter(watch.changed))))
+        return lock_state(watch.take())
 
     def end(self) -> None:
         self._watch.end()

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from heapq import heapify, heappop, nsmallest
+from heapq import nsmallest
 from itertools import islice
 from typing import Any
 
@@ -257,13 +257,15 @@ class Inspection:
             if budget.spent and slot != used[0]:  # read at least one slot, so that every page advances
                 return (int(Status.OK), 0, 0, LockPage(found, f"{slot}:{after}"))
             names = tables[slot][number]
-            budget.rows_left -= len(names)
-            # A hash tag can put any number of names in one slot, so sort and read only those on this page.
-            matches = [name for name in names if name > after and name.startswith(prefix)]
-            heapify(matches)
+            ordered, scanned = self._lock_table.name_order.starting_at(number, slot, names, max(after, prefix))
+            budget.rows_left -= scanned
             rows_end, hidden = budget.rows_left - READ_ROWS_PER_GROUP_REQUEST_MAX, 0
-            while matches:
-                name = heappop(matches)
+            for name in ordered:
+                if not name.startswith(prefix):
+                    break
+                if name == after:
+                    continue
+                budget.rows_left -= not scanned
                 view = self._view(names[name], budget)
                 if view.holders or view.waiters or view.closed_ms or view.marks:
                     found.append(view)
@@ -330,11 +332,20 @@ class Inspection:
         if len(after) not in (0, SESSION_ID_BYTES):
             return _NO_CURSOR
         parts, clock = self._lock_table.sessions.get(tenant.number, {}), self._lock_table.clock
-        ids = nsmallest(limit + 1, (key for key, part in parts.items() if key > after and part.deadline > clock))
-        views = [self._session(parts[session]) for session in ids[:limit]]
-        budget.rows_left -= len(parts)
+        ordered, scanned = self._lock_table.session_order.starting_at(tenant.number, 0, parts, after)
+        views: list[SessionView] = []
+        cursor, read = "", 0
+        for session in ordered:
+            read += 1
+            if session == after or parts[session].deadline <= clock:
+                continue
+            if len(views) == limit:
+                cursor = views[-1].session.hex()
+                break
+            views.append(self._session(parts[session]))
+        budget.rows_left -= scanned or read
         budget.bytes_left -= sum(ROW_BYTES + len(view.metadata) for view in views)
-        return (int(Status.OK), 0, 0, SessionPage(views, ids[limit - 1].hex() if len(ids) > limit else ""))
+        return (int(Status.OK), 0, 0, SessionPage(views, cursor))
 
     def _session(self, lease: Session) -> SessionView:
         return SessionView(

@@ -18,6 +18,7 @@ from .rows import (
     Session,
     Waiter,
 )
+from .sorted_keys import KeyOrder
 
 CANCELLED: Final = int(Reason.CANCELLED)
 EXPIRED: Final = int(Reason.EXPIRED)
@@ -33,6 +34,8 @@ limit applies however recent the records are."""
 class LeaseTable(RowTable):
     def __init__(self, clock: int, level: int, stamp: int) -> None:
         super().__init__(clock, level, stamp)
+        self.session_order = KeyOrder()
+        """The order of each tenant's session ids. Sessions have no slot, so the slot is always 0."""
         self.unfreed: dict[int, deque[Lease | Hold | Waiter]] = {}
         """The items that have ended but are not freed yet, by tenant (all under key 0 at level 1).
 
@@ -54,9 +57,16 @@ class LeaseTable(RowTable):
         lease = Session(client, number, session, ttl, self.clock + ttl)
         lease.metadata = metadata
         client.leases[number] = lease
-        client.tenant.sessions += 1
-        self.sessions.setdefault(client.tenant.number, {})[session] = lease
-        client.tenant.timers.add(lease, lease.deadline)
+        self.put_session(lease)
+
+    def put_session(self, lease: Session) -> None:
+        """Add a live session to its tenant."""
+        tenant = lease.client.tenant
+        tenant.sessions += 1
+        sessions = self.sessions.setdefault(tenant.number, {})
+        sessions[lease.session] = lease
+        self.session_order.added(tenant.number, 0, sessions, lease.session)
+        tenant.timers.add(lease, lease.deadline)
 
     def extend(self, lease: Lease, ttl: int) -> None:
         self.touch_lease(lease)
@@ -115,8 +125,11 @@ class LeaseTable(RowTable):
             lease.client.tenant.waiters -= 1
 
     def _remove_session(self, lease: Session, reason: int, text: str) -> None:
-        lease.client.tenant.sessions -= 1
-        del self.sessions[lease.client.tenant.number][lease.session]
+        tenant = lease.client.tenant
+        tenant.sessions -= 1
+        sessions = self.sessions[tenant.number]
+        del sessions[lease.session]
+        self.session_order.removed(tenant.number, 0, sessions, lease.session)
         if reason == RELEASED:
             return
         told, lease.text = lease.revoked, text or lease.text

@@ -19,6 +19,7 @@ from .rows import (
     Session,
     Tenant,
 )
+from .sorted_keys import FEW, KeyOrder
 from .timers import NEVER
 
 Table = dict[int, dict[str, Lock]]
@@ -26,6 +27,8 @@ Table = dict[int, dict[str, Lock]]
 
 _SLOT_NUMBERS: Final = tuple(range(POOLS + 1))
 """One shared integer object for each slot number, which saves memory in every row."""
+_UNUSED: Final[Table] = {}
+"""The table of every slot that has never had a row. It stays empty. A group that is one of many uses few slots."""
 
 
 NAMES_PER_STEP: Final = 16
@@ -42,7 +45,9 @@ class Observer(Protocol):
 class RowTable(ClientTable):
     def __init__(self, clock: int, level: int, stamp: int) -> None:
         super().__init__(clock, level, stamp)
-        self.tables: list[Table] = [{} for _ in _SLOT_NUMBERS]
+        self.tables: list[Table] = [_UNUSED] * len(_SLOT_NUMBERS)
+        self.name_order = KeyOrder()
+        """The order of the names in large slots. A hash tag can put any number of names in one slot."""
         self.budget = 0
         """The number of expired holds and waiters that the current log entry may still free. The rest are left for the
         next log entry."""
@@ -79,10 +84,14 @@ class RowTable(ClientTable):
         table = self.tables[slot]
         names = table.get(tenant.number)
         if names is None:
+            if table is _UNUSED:
+                table = self.tables[slot] = {}
             names = table[tenant.number] = {}
         lock = names.get(name)
         if lock is None:
             lock = names[name] = Lock(tenant, _SLOT_NUMBERS[slot], name)
+            if len(names) > FEW:
+                self.name_order.added(tenant.number, slot, names, name)
         return lock
 
     def pool(self, tenant: Tenant, key: str) -> Lock:
@@ -114,6 +123,8 @@ class RowTable(ClientTable):
         del names[lock.name]
         if not names:
             del table[lock.tenant.number]
+        elif len(names) >= FEW:
+            self.name_order.removed(lock.tenant.number, lock.slot, names, lock.name)
 
     # Marks.
 

@@ -690,9 +690,7 @@ class _Import:
         lease.forgotten, lease.incarnation = row.forgotten, row.incarnation
         client.leases[lease.number] = lease
         if not lease.dead:
-            client.tenant.sessions += 1
-            self._lock_table.sessions.setdefault(client.tenant.number, {})[lease.session] = lease
-            client.tenant.timers.add(lease, lease.deadline)
+            self._lock_table.put_session(lease)
 
     def _client_of(self, tenant: int, number: int) -> Client:
         client = self._lock_table.client(tenant, number)

@@ -85,11 +85,11 @@ class EngineLoop:
         self.recent_syncs = recent_durations()
         self.recent_lateness = recent_durations()
         """The most recent delays, in seconds, between the timer's due time and its callback."""
-        members = formation.members_of(node)
+        members, geneses = formation.members_of(node), formation.geneses()
         self.machines: dict[int, Machine] = {
             group: MetaMachine(formation.meta(), formation.first_level, surroundings.replay_as_python)
             if group == META_GROUP
-            else LockMachine(formation.genesis(group))
+            else LockMachine(geneses[group])
             for group in members
         }
         self.journal, recovered = Journal.open(disk, segment_bytes=config.segment_bytes)

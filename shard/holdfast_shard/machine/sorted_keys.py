@@ -1,0 +1,86 @@
+"""The keys of large tables in sorted order, so that a page of a list costs the same however large the table is.
+
+The order is derived from the tables. It is not part of the replicated state, and only reads use it.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left, bisect_right, insort
+from collections.abc import Collection, Iterator
+from typing import Any, Final
+
+FEW: Final = 512
+"""The size up to which a table is always cheap enough to sort for each page. A table gets an index at twice this size,
+and loses it when it has shrunk to this size."""
+_PAGE_MAX: Final = 1024
+
+
+class SortedKeys:
+    """A sorted set of strings or bytes. It is divided into pages, so that a change moves only a few keys."""
+
+    __slots__ = ("_bounds", "_pages")
+
+    def __init__(self, keys: Collection[Any]) -> None:
+        ordered = sorted(keys)
+        self._pages: list[list[Any]] = [ordered[at : at + FEW] for at in range(0, len(ordered), FEW)]
+        """All keys in sorted order. No page is empty."""
+        self._bounds: list[Any] = [page[0] for page in self._pages]
+        """For each page but the first, a key that is above all earlier pages and not above any key of this page."""
+
+    def add(self, key: Any) -> None:
+        at = self._page_of(key)
+        page = self._pages[at]
+        insort(page, key)
+        if len(page) > _PAGE_MAX:
+            self._pages[at : at + 1] = [page[:FEW], page[FEW:]]
+            self._bounds.insert(at + 1, page[FEW])
+
+    def remove(self, key: Any) -> None:
+        at = self._page_of(key)
+        page = self._pages[at]
+        del page[bisect_left(page, key)]
+        if not page:
+            del self._pages[at]
+            del self._bounds[at]
+
+    def starting_at(self, lowest: Any) -> Iterator[Any]:
+        for at in range(self._page_of(lowest), len(self._pages)):
+            page = self._pages[at]
+            yield from page[bisect_left(page, lowest) :]
+
+    def _page_of(self, key: Any) -> int:
+        return bisect_right(self._bounds, key, 1) - 1
+
+
+class KeyOrder:
+    """The indexes of one kind of table, by tenant number and slot.
+
+    Report every change of a table that has at least ``FEW`` keys afterwards. Smaller tables need no report, which keeps
+    the usual acquire and release free of this work.
+    """
+
+    __slots__ = ("_indexes",)
+
+    def __init__(self) -> None:
+        self._indexes: dict[tuple[int, int], SortedKeys] = {}
+
+    def added(self, tenant: int, slot: int, table: Collection[Any], key: Any) -> None:
+        index = self._indexes.get((tenant, slot))
+        if index is not None:
+            index.add(key)
+        elif len(table) >= 2 * FEW:
+            self._indexes[tenant, slot] = SortedKeys(table)
+
+    def removed(self, tenant: int, slot: int, table: Collection[Any], key: Any) -> None:
+        if len(table) <= FEW:
+            self._indexes.pop((tenant, slot), None)
+        elif (tenant, slot) in self._indexes:
+            self._indexes[tenant, slot].remove(key)
+
+    def starting_at(self, tenant: int, slot: int, table: Collection[Any], lowest: Any) -> tuple[Iterator[Any], int]:
+        """Return the table's keys from ``lowest`` upwards, and the number of keys that were scanned to find them. The
+        table must not change while the iterator is in use."""
+        index = self._indexes.get((tenant, slot))
+        if index is not None:
+            return index.starting_at(lowest), 0
+        return iter(sorted([key for key in table if key >= lowest])), len(table)
