@@ -20,7 +20,10 @@ from ._client.reprs import client_repr
 from ._transport import confinement
 from ._transport.forgotten import warn_of_forgotten_client
 from ._transport.url import Address, key_of, parse_url, warn_of_unknown_variables
+from ._util.arguments import admin_timeout_s_of
 from .protocol import administration
+from .protocol.addresses import join_address
+from .protocol.admin_input import understood
 from .protocol.administration import (
     AddressUse,
     AdminCall,
@@ -47,13 +50,14 @@ from .protocol.administration import (
     decode_result,
 )
 from .protocol.changes import CHANGE_ID_BYTES, DeleteTenant, ResumeTenant, RevokeKey, SuspendTenant
-from .protocol.errors import BadMessage, Conflict, HoldfastError, OutcomeUnknown, Unavailable
+from .protocol.errors import BadMessage, Conflict, HoldfastError, InvalidArgument, OutcomeUnknown, Unavailable
 from .protocol.frames import UNREADABLE, encode
 from .protocol.limits import PROTOCOL_VERSION
 from .protocol.messages import Hello, Msg, Role, decode_refusal
+from .protocol.redact import quoted
 from .protocol.stream import Connection, open_connection
 from .protocol.tenants import DEFAULT_PLAN, KeyRole
-from .protocol.tls import client_context
+from .protocol.tls import trust_of
 
 __all__ = [
     "connect",
@@ -102,7 +106,7 @@ class Admin:
         self._address = address
         self._key = api_key
         self._timeout_s = timeout_s
-        self._tls = (tls or client_context()) if address.tls else None
+        self._tls = trust_of(tls) if address.tls else None
         self._connection: Connection | None = None
         self._greeted: asyncio.Future[None] | None = None
         self._waiting: dict[int, asyncio.Future[bytes]] = {}
@@ -253,15 +257,17 @@ class Admin:
 
         Raises:
             NotFound: If the tenant does not exist.
-            ValueError: If ``role`` is not a known role.
+            InvalidArgument: If ``role`` is not a known role.
         """
+        if role not in tuple(KeyRole):
+            raise InvalidArgument(f"role must be one of {', '.join(KeyRole)}, got {quoted(role)}")
         return await self._request(administration.CreateKey(tenant, name, KeyRole(role), prefix), KeyMade)
 
     async def rotate_key(self, key: str) -> KeyMade:
         """Replace an API key with a new one that has the same name, role and prefix. The old key is revoked at once.
 
         Args:
-            key: The id of the key to replace.
+            key: The id of the key to replace, or the whole key.
 
         Returns:
             The new key's description and its secret value. The secret cannot be retrieved again.
@@ -275,7 +281,7 @@ class Admin:
         """Revoke an API key. Within a second, all routers reject it and close the connections that use it.
 
         Args:
-            key: The id of the key.
+            key: The id of the key, or the whole key.
 
         Raises:
             NotFound: If the key does not exist.
@@ -481,7 +487,7 @@ class Admin:
             Each record as a dictionary.
 
         Raises:
-            InvalidArgument: If a filter is longer than 1,024 characters.
+            InvalidArgument: If an id is malformed, the action is unknown, or a filter exceeds 1,024 characters.
         """
         cursor = 0
         while True:
@@ -525,7 +531,7 @@ class Admin:
                 await self._dial(host, port)
             except (OSError, TimeoutError, Unavailable) as error:
                 why = str(error) or "timed out; the router may be cut off from the meta group: see 'holdfast status'"
-                trouble = Unavailable(f"{host}:{port}: {why}")
+                trouble = Unavailable(f"{join_address(host, port)}: {why}")
             else:
                 return
         assert trouble is not None, "an address has at least one host"
@@ -548,9 +554,10 @@ class Admin:
 
     async def _dial(self, host: str, port: int) -> None:
         greeted = self._greeted = asyncio.get_running_loop().create_future()
+        tls = self._tls.current() if self._tls else None
         async with asyncio.timeout(min(DIAL_S, self._timeout_s)):
             connection = await open_connection(
-                lambda: Connection(_weakly(self._message), _weakly(self._closed)), host, port, self._tls, host
+                lambda: Connection(_weakly(self._message), _weakly(self._closed)), host, port, tls, host
             )
             self._connection = connection
             connection.send(Msg.HELLO, 0, 0, encode(Hello(PROTOCOL_VERSION, Role.CLIENT, self._key, agent="admin")))
@@ -614,6 +621,7 @@ class Admin:
         return self._connection
 
     async def _request(self, request: AdminRequest, kind: type[T]) -> T:
+        request = understood(request)
         connection = await self._connected()
         number, self._next = self._next, self._next % 0xFFFFFFFF + 1
         answer: asyncio.Future[bytes] = asyncio.get_running_loop().create_future()
@@ -694,4 +702,4 @@ def connect(
         Forbidden: If the tenant is suspended.
     """
     warn_of_unknown_variables()
-    return Connecting(Admin(parse_url(url), key_of(api_key), timeout, tls))
+    return Connecting(Admin(parse_url(url), key_of(api_key), admin_timeout_s_of(timeout), tls))

@@ -55,7 +55,7 @@ def test_timestamp_or_age_is_parsed(text: str, value_ms: int) -> None:
     assert moment_ms(text, 1_800_000_000) == value_ms
 
 
-@pytest.mark.parametrize("text", ["", "yesterday", "2026-08-01", "2026-08-01T00:00:00", "1969-01-01T00:00:00Z", "501h"])
+@pytest.mark.parametrize("text", ["", "yesterday", "2026-08-32", "2026-08-01T00:00:00", "1969-01-01T00:00:00Z", "501h"])
 def test_invalid_timestamp_is_rejected(text: str) -> None:
     with pytest.raises(typer.BadParameter, match="is not a time"):
         moment_ms(text, 1_800_000_000)

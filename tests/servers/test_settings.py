@@ -59,7 +59,7 @@ def test_relative_paths_are_resolved_against_config_file(file: Path, monkeypatch
     assert found["key_file"] == (f"1000:{file.parent}/keys/a", "1001:/keys/b")
 
 
-def test_tilde_is_expanded_in_config_file_but_not_in_options(file: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_tilde_is_expanded_in_config_file_and_in_options(file: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("HOME", "/home/me")
     monkeypatch.chdir(file.parent)
     file.write_text('[agent]\nca = "~/ca.pem"\nlisten = "~nobody-here/a.sock"\nkey-file = ["1:~/key"]\n')
@@ -67,10 +67,10 @@ def test_tilde_is_expanded_in_config_file_but_not_in_options(file: Path, monkeyp
     assert (found["ca"], found["key_file"]) == (Path("/home/me/ca.pem"), ("1:/home/me/key",))
     assert found["listen"] == file.parent / "~nobody-here/a.sock"
     found = configure("agent", {"ca": "~/ca.pem", "key_file": ["1:~nobody-here"]}, {}).shown()
-    assert (found["ca"], found["key-file"]) == (f"{file.parent}/~/ca.pem", [f"1:{file.parent}/~nobody-here"])
+    assert (found["ca"], found["key-file"]) == ("/home/me/ca.pem", [f"1:{file.parent}/~nobody-here"])
 
 
-@pytest.mark.parametrize("saved", ["utf-8", "utf-8-sig"])
+@pytest.mark.parametrize("saved", ["utf-8", "utf-8-sig", "utf-16"])
 @pytest.mark.parametrize("end", ["\n", "\r\n"])
 def test_config_file_may_have_bom_and_crlf(file: Path, saved: str, end: str) -> None:
     file.write_bytes(f"[node]{end}# Köln{end}data = 'x'{end}plaintext = true{end}".encode(saved))
@@ -87,7 +87,7 @@ def test_config_file_may_have_bom_and_crlf(file: Path, saved: str, end: str) -> 
         ('[routers]\nlisten = "a:1"', "there is no table [routers]: did you mean [router]?"),
         ('listen = "a:1"', "put it below a line [router]"),
         ("[node]\ndatum = 1", "[node] has no setting datum: did you mean data?"),
-        ('[router]\nmeta-silence = "5"', "meta-silence of [router] must be a number"),
+        ("[router]\nmeta-silence = true", "meta-silence of [router] must be a number"),
         ("[router]\nmeta-silence = true", "must be a number"),
         ("[router]\nmeta-silence = -1", "must be greater than 0 s, got -1"),
         ('[router]\nplaintext = "yes"', "must be true or false"),
@@ -109,7 +109,7 @@ def test_error_for_an_invalid_config_file_explains_the_fix(file: Path, text: str
 def test_missing_or_non_utf8_config_file_is_rejected(file: Path) -> None:
     with pytest.raises(SettingError, match=r"argument --config: cannot read .*: No such file"):
         configure("node", {"config": str(file)}, {})
-    file.write_text("[node]", encoding="utf-16")
+    file.write_text("[node] # Köln", encoding="latin-1")
     with pytest.raises(SettingError, match="save it in that encoding"):
         configure("node", {"config": str(file)}, {})
 
@@ -127,7 +127,7 @@ def test_misspelled_variable_is_rejected_and_kubernetes_variables_are_ignored() 
 def test_show_config_output_is_valid_config_file(command: str, file: Path) -> None:
     server = command.split(maxsplit=1)[0]
     asked = {
-        "router": ["--formation", "a b/c.json", "--http", "", "--cors-origin", 'https://"', "--plaintext"],
+        "router": ["--formation", 'a "b/c.json', "--http", "", "--cors-origin", "https://a", "--plaintext"],
         "node": ["--data", "x", "--listen", "127.0.0.1:0"],
         "agent": ["--key-file", "1:key", "--idle-locks", "0"],
     }[server]

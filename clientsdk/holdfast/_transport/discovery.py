@@ -17,6 +17,7 @@ import msgspec
 
 from holdfast.protocol.frames import UNREADABLE
 from holdfast.protocol.redact import redacted
+from holdfast.protocol.typed import variable
 
 
 class Credentials(msgspec.Struct, frozen=True):
@@ -38,7 +39,7 @@ class Credentials(msgspec.Struct, frozen=True):
 
 
 def state_directory(environment: Mapping[str, str] = os.environ) -> Path:
-    base = environment.get("XDG_STATE_HOME") or str(Path.home() / ".local" / "state")
+    base = os.path.expanduser(variable("XDG_STATE_HOME", environment)) or str(Path.home() / ".local" / "state")
     return Path(base) / "holdfast"
 
 

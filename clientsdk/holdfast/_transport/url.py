@@ -6,20 +6,19 @@ as in ``holdfast+unix:///run/holdfast/agent.sock``.
 
 from __future__ import annotations
 
-import codecs
 import os
 import re
 from dataclasses import dataclass
-from ipaddress import IPv6Address
-from pathlib import Path
 from typing import Final
 from urllib.parse import unquote
 
 from holdfast._transport.discovery import Credentials, clusters_here
 from holdfast._util.arguments import warn
 from holdfast.errors import InvalidArgument
-from holdfast.protocol.addresses import SET_BY_KUBERNETES
+from holdfast.protocol.addresses import SET_BY_KUBERNETES, typed_address
 from holdfast.protocol.keys import split_key, typed_key
+from holdfast.protocol.redact import has_key, quoted
+from holdfast.protocol.typed import cleaned, file_text, typed_path, variable
 
 PORT_DEFAULT: Final = 8420
 SOCKET_PATH_BYTES_MAX: Final = 107
@@ -69,7 +68,7 @@ def service_of(url: str | None, api_key: str | None) -> tuple[Address, str, str]
         api_key = key_of_environment()
         local = _local_cluster(url) if not api_key and url != "" else None
         if local is not None:
-            return parse_url(local.url), local.api_key, "" if os.environ.get("HOLDFAST_CA") else local.authority
+            return parse_url(local.url), local.api_key, "" if variable("HOLDFAST_CA") else local.authority
     address = parse_url(url)
     if address.agent and not api_key:
         return address, "", ""  # The agent may have a key file for this user.
@@ -79,7 +78,7 @@ def service_of(url: str | None, api_key: str | None) -> tuple[Address, str, str]
 def _local_cluster(url: str | None) -> Credentials | None:
     """Return the local ``holdfast up`` cluster, if there is one. It must match ``url`` or ``HOLDFAST_URL`` if either is
     set."""
-    wanted = parse_url(url) if url or os.environ.get("HOLDFAST_URL") else None
+    wanted = parse_url(url) if url or variable("HOLDFAST_URL") else None
     try:
         running = [local for local in clusters_here() if wanted in (None, parse_url(local.url))]
     except (OSError, RuntimeError):
@@ -94,7 +93,7 @@ def parse_url(url: str | None) -> Address:
     """Parse ``url``, or ``HOLDFAST_URL`` if it is None. Raise :class:`InvalidArgument` if the URL is invalid."""
     if not isinstance(url, str | None):
         raise InvalidArgument(f"url must be a string, got {type(url).__name__}")
-    text = _unquoted(url if url is not None else os.environ.get("HOLDFAST_URL", ""))
+    text = (cleaned(url) if url is not None else variable("HOLDFAST_URL")).strip("\"' ")
     if not text:
         raise InvalidArgument(
             "pass a url such as holdfast://127.0.0.1:8420, or set HOLDFAST_URL; a cluster that 'holdfast up' runs on "
@@ -103,18 +102,19 @@ def parse_url(url: str | None) -> Address:
     if split_key(text) is not None:
         raise InvalidArgument("the service URL looks like an API key: are url and api_key swapped?")
     scheme, _, rest = text.partition("://")
-    if "@" in rest:
-        # Do not include the URL in the message, because the part before the @ may be a secret.
+    scheme = scheme.lower()
+    if "@" in text or has_key(text):
+        # Do not include the URL in the message, because it may contain a secret.
         raise InvalidArgument("the service URL must not contain a key: set HOLDFAST_API_KEY, or pass api_key")
     if scheme in ("http", "https", "grpc", "grpcs"):
         raise InvalidArgument(
-            f"{text!r} is an HTTP or gRPC URL. The SDK uses a separate router port ({PORT_DEFAULT} by default):"
+            f"{quoted(text)} is an HTTP or gRPC URL. The SDK uses a separate router port ({PORT_DEFAULT} by default): "
             "write holdfast://host:port"
         )
     if scheme == "holdfast+unix":
         return _agent(rest, text)
     if scheme not in ("holdfast", "holdfasts") or not rest:
-        raise InvalidArgument(f"{text!r} is not a service URL: write holdfast://host:port[,host:port]")
+        raise InvalidArgument(f"{quoted(text)} is not a service URL: write holdfast://host:port[,host:port]")
     hosts = tuple(_host(part.strip(), text) for part in rest.rstrip("/").split(","))
     return Address(hosts, scheme == "holdfasts")
 
@@ -122,16 +122,20 @@ def parse_url(url: str | None) -> Address:
 def _agent(rest: str, url: str) -> Address:
     """Parse the rest of an agent URL, which is ``/path`` or ``/path,holdfast://host:port``."""
     path, _, routers = rest.partition(",")
-    path = unquote(path)
+    path = unquote(path, errors="surrogateescape")
     if not path.startswith("/"):
-        raise InvalidArgument(f"{url!r} has no absolute socket path: write holdfast+unix:///run/agent.sock")
+        raise InvalidArgument(f"{quoted(url)} has no absolute socket path: write holdfast+unix:///run/agent.sock")
+    try:
+        typed_path(path)
+    except ValueError as error:
+        raise InvalidArgument(f"the agent's socket {error}") from None
     if len(os.fsencode(path)) > SOCKET_PATH_BYTES_MAX:
         raise InvalidArgument(f"the socket path must be at most {SOCKET_PATH_BYTES_MAX} bytes, got {path}")
     if not routers:
         return Address((), tls=False, agent=path)
     address = parse_url(routers)
     if address.agent:
-        raise InvalidArgument(f"{url!r} names two agents, but a client can use only one")
+        raise InvalidArgument(f"{quoted(url)} names two agents, but a client can use only one")
     return Address(address.hosts, address.tls, path)
 
 
@@ -149,49 +153,16 @@ def warn_of_unknown_variables() -> None:
         warn(f"Holdfast has no variable {name}" + (f": did you mean HOLDFAST_{meant[0]}?" if meant else ""))
 
 
-def _unquoted(value: str) -> str:
-    """Strip the spaces and quotes that shells and env files leave around a value."""
-    return value.strip().strip("\"'").strip()
-
-
 def _host(part: str, url: str) -> tuple[str, int]:
-    if part.startswith("["):
-        host, bracket, after = part[1:].partition("]")
-        colon, port = after[:1], after[1:]
-        right = bool(bracket) and _is_ipv6(host) and colon in ("", ":")
-    elif part.count(":") > 1:
-        host, colon, port = _bare_ipv6(part, url)
-        right = _is_ipv6(host)
-    else:
-        host, colon, port = part.partition(":")
-        right = bool(host)
-    port = port if colon else str(PORT_DEFAULT)
-    if not right or not _is_port(port):
-        raise InvalidArgument(f"{part!r} in {url!r} is not host:port")
-    return host, int(port)
-
-
-def _bare_ipv6(part: str, url: str) -> tuple[str, str, str]:
-    """Split an IPv6 address without brackets into host, colon and port. The last hex group could also be a port
-    number."""
-    host, colon, port = part.rpartition(":")
-    if not _is_ipv6(part):
-        return host, colon, port
-    if len(port) == 4 and _is_port(port) and _is_ipv6(host):
-        raise InvalidArgument(f"{part!r} in {url!r} is ambiguous: write [{host}]:{port} or [{part}]")
-    return part, "", ""
-
-
-def _is_ipv6(text: str) -> bool:
+    if re.search(r"[/?#]", part):
+        raise InvalidArgument(f"{quoted(url)} is not host:port[,host:port] after one scheme: it has a path or a query")
     try:
-        IPv6Address(text)
-    except ValueError:
-        return False
-    return True
-
-
-def _is_port(text: str) -> bool:
-    return text.isascii() and text.isdecimal() and len(text) <= 5 and 0 < int(text) < 65536
+        host, port = typed_address(part, port_default=PORT_DEFAULT)
+    except ValueError as error:
+        raise InvalidArgument(f"in {quoted(url)}, {error}".replace("HOST:PORT", "host:port")) from None
+    if part.startswith("[") and ":" not in host:
+        raise InvalidArgument(f"in {quoted(url)}, {quoted(part)} is not host:port: brackets are for IPv6 addresses")
+    return host, port
 
 
 def key_of(api_key: str | None) -> str:
@@ -205,10 +176,10 @@ def key_of(api_key: str | None) -> str:
 
 def key_of_environment() -> str:
     """Return ``HOLDFAST_API_KEY``, or else the key in ``HOLDFAST_API_KEY_FILE``, or else an empty string."""
-    key, file = typed_key(os.environ.get(KEY, ""), KEY), _unquoted(os.environ.get(KEY_FILE, ""))
+    key, file = typed_key(os.environ.get(KEY, ""), KEY), variable(KEY_FILE)
     if key or not file:
         return key
-    if split_key(file) is not None:
+    if has_key(file) and not os.path.lexists(file):
         raise InvalidArgument(f"{KEY_FILE} must be a file path, got an API key: set {KEY} instead")
     return key_of_file(file, KEY_FILE)
 
@@ -216,22 +187,15 @@ def key_of_environment() -> str:
 def key_of_file(file: str, source: str) -> str:
     """Read an API key from a file. ``source`` is the setting that named the file, and appears in error messages."""
     try:
-        with Path(file).expanduser().open("rb") as opened:
+        path = typed_path(file)
+    except ValueError as error:
+        raise InvalidArgument(f"{source} {error}") from None
+    try:
+        with path.open("rb") as opened:
             data = opened.read(KEY_FILE_BYTES_MAX)
-    except (OSError, RuntimeError, ValueError) as error:
+    except OSError as error:
         raise InvalidArgument(f"{source} names {file}, which cannot be read: {error}") from None
-    key = typed_key(_text(data), f"{file}, named by {source},")
+    key = typed_key(file_text(data, "replace"), f"{file}, named by {source},")
     if not key:
         raise InvalidArgument(f"{source} names {file}, which is empty")
     return key
-
-
-def _text(data: bytes) -> str:
-    """Decode a text file as UTF-8, or as UTF-16, which PowerShell's ``>`` and some editors write."""
-    if data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
-        encoding = "utf-16"
-    elif b"\0" in data:
-        encoding = "utf-16-be" if data.startswith(b"\0") else "utf-16-le"
-    else:
-        encoding = "utf-8"
-    return data.decode(encoding, "replace")

@@ -25,6 +25,7 @@ from holdfast.protocol.limits import (
     WAIT_MS_MAX,
 )
 from holdfast.protocol.names import check_tree_name
+from holdfast.protocol.redact import quoted
 
 Seconds = float | timedelta
 """A duration: a number of seconds or a ``timedelta``."""
@@ -98,6 +99,11 @@ def timeout_s_of(timeout: Seconds) -> float:
     return float(_seconds_of(timeout, "timeout", 0.001, DEADLINE_MS_MAX / 1000))
 
 
+def admin_timeout_s_of(timeout: Seconds) -> float:
+    """Validate the timeout of the admin client, which has no upper limit, and return it in seconds."""
+    return float(min(_seconds_of(timeout, "timeout", 0.001, float("inf")), sys.float_info.max))
+
+
 def _seconds_of(value: Seconds, what: str, least: float, most: float, also: str = "") -> float:
     """Check that a duration is in range, and return it in seconds.
 
@@ -109,9 +115,13 @@ def _seconds_of(value: Seconds, what: str, least: float, most: float, also: str 
             return seconds
     except (TypeError, ValueError, ArithmeticError):
         raise InvalidArgument(
-            f"{what} must be {also}a number of seconds or a datetime.timedelta, got {value!r:.40}"
+            f"{what} must be {also}a number of seconds or a datetime.timedelta, got {quoted(value):.40}"
         ) from None
-    raise InvalidArgument(f"{what} must be {also}between {least:g} and {most:.0f} seconds, got {value}")
+    raise InvalidArgument(f"{what} must be {also}between {least:g} and {most:.0f} seconds, got {_shown(value)}")
+
+
+def _shown(value: Seconds) -> str:
+    return quoted(value) if isinstance(value, int) else str(value)
 
 
 def metadata_of(metadata: bytes | str) -> bytes:
@@ -125,7 +135,7 @@ def metadata_of(metadata: bytes | str) -> bytes:
 
 def token_of(token: int) -> int:
     if not isinstance(token, int) or not 0 <= token <= TOKEN_MAX:
-        raise InvalidArgument(f"token must be an integer between 0 and {TOKEN_MAX}, got {token!r:.40}")
+        raise InvalidArgument(f"token must be an integer between 0 and {TOKEN_MAX}, got {quoted(token):.40}")
     return token
 
 
@@ -134,7 +144,7 @@ def whole_of(value: int, what: str) -> int:
     try:
         return int(index(value))
     except TypeError:
-        raise InvalidArgument(f"{what} must be an integer, got {value!r:.40}") from None
+        raise InvalidArgument(f"{what} must be an integer, got {quoted(value):.40}") from None
 
 
 def prefix_of(prefix: str) -> str:

@@ -6,13 +6,14 @@ Modules that mypyc compiled at installation are stored next to their sources, an
 
 from __future__ import annotations
 
-import os
 import sys
 from collections.abc import Sequence
 from importlib.abc import MetaPathFinder
 from importlib.machinery import EXTENSION_SUFFIXES, SOURCE_SUFFIXES, FileFinder, ModuleSpec, SourceFileLoader
 from types import ModuleType
 from typing import Final
+
+from holdfast.protocol.typed import typed_flag, variable
 
 PURE_VARIABLE: Final = "HOLDFAST_PURE_PYTHON"
 """The environment variable that makes this process run the sources, if it is set to any non-empty value."""
@@ -37,6 +38,13 @@ def is_extension(module: str) -> bool:
     return str(sys.modules[module].__file__).endswith(tuple(EXTENSION_SUFFIXES))
 
 
-if os.environ.get(PURE_VARIABLE):
+def _is_pure() -> bool:
+    try:
+        return typed_flag(variable(PURE_VARIABLE) or "no")
+    except ValueError:
+        return True  # Any other word has always selected the sources.
+
+
+if _is_pure():
     # The hook in ``renamed`` is installed later and so takes precedence. This one would load an old name a second time.
     sys.meta_path.insert(0, _Sources())

@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import Final, Self
 
 from holdfast.errors import InvalidArgument, Unavailable
+from holdfast.protocol.typed import variable
 from holdfast.servers.connections import BACKLOG
 
 from .callers import caller_of
@@ -36,7 +37,7 @@ log = logging.getLogger("holdfast.agent")
 
 
 def default_path() -> Path:
-    directory = os.environ.get("XDG_RUNTIME_DIR")
+    directory = variable("XDG_RUNTIME_DIR")
     return Path(directory) / "holdfast-agent.sock" if directory else Path("/run/holdfast/agent.sock")
 
 

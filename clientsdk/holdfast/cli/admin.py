@@ -11,11 +11,13 @@ import typer
 
 import holdfast.admin
 from holdfast.errors import Forbidden
+from holdfast.protocol.administration import HolderDetail, SessionDetail, WaiterDetail
+from holdfast.protocol.metadata import metadata_bytes
 
 from . import credentials
 from .durations import moment_ms
 from .exits import Exit, Stop
-from .output import Json, day, note, print_json, print_rows
+from .output import Json, day, note, print_json, print_rows, printable
 
 T = TypeVar("T")
 
@@ -64,6 +66,11 @@ def collect(operation: Callable[[holdfast.admin.Admin], AsyncIterator[T]], at_mo
     return ask(all_of)
 
 
+def owner_of(detail: HolderDetail | WaiterDetail | SessionDetail) -> str:
+    """Return the metadata for the "owner" column of a table."""
+    return printable(metadata_bytes(detail.metadata, detail.metadata_base64))
+
+
 @sessions.command(name="list")
 def list_sessions(tenant: Tenant = "", as_json: Json = False) -> int:
     """List the sessions of a tenant, with one row for each group that a session has used."""
@@ -72,7 +79,7 @@ def list_sessions(tenant: Tenant = "", as_json: Json = False) -> int:
         print_json(found)
     else:
         rows = [
-            (each.session, each.group, f"{each.remaining_ms / 1000:.1f} s", each.held, each.waiting, each.metadata)
+            (each.session, each.group, f"{each.remaining_ms / 1000:.1f} s", each.held, each.waiting, owner_of(each))
             for each in found
         ]
         print_rows(("session", "group", "remaining", "held", "waiting", "owner"), rows)
@@ -104,7 +111,8 @@ def audit(
     since: Annotated[
         str,
         typer.Option(
-            metavar="WHEN", help="Show records from this time on: 2026-08-01T09:30:00Z, or an age such as 2h."
+            metavar="WHEN",
+            help="Show records from this time on: 2026-08-01 (UTC), 2026-08-01T09:30:00Z, or an age such as 2h.",
         ),
     ] = "",
     until: Annotated[
@@ -118,13 +126,18 @@ def audit(
     shows only the records about that tenant.
     """
     now_ms = int(time.time() * 1000)
-    since_ms, until_ms = (moment_ms(text, now_ms) if text else 0 for text in (since, until))
+    since_ms = moment_ms(since, now_ms, "--since") if since else 0
+    until_ms = max(moment_ms(until, now_ms, "--until"), 1) if until else 0  # 0 would mean that there is no bound.
+    if until and since_ms >= until_ms:
+        raise typer.BadParameter(f"--since must be before --until, got {day(since_ms)} and {day(until_ms)}")
     found = collect(
         lambda admin: admin.audit(
             tenant=tenant, action=action, target=target, key=key_id, since_ms=since_ms, until_ms=until_ms
         ),
         limit,
     )
+    if tenant and not found and not collect(lambda admin: admin.audit(tenant=tenant), 1):
+        ask(lambda admin: admin.tenant(tenant))  # Raises NotFound for a mistyped id.
     if as_json:
         print_json(found)
         return Exit.OK
@@ -136,6 +149,8 @@ def audit(
         for record in found
     ]  # fmt: skip
     print_rows(("seq", "when", "tenant", "key", "from", "action", "target", "change"), rows)
+    if not found and any((tenant, action, target, key_id, since, until)):
+        note("no record matches these filters")
     return Exit.OK
 
 

@@ -12,13 +12,13 @@ from holdfast.bench import BenchFailed, Mode, Report, Spec, measure
 from holdfast.bench.report import Quantiles
 from holdfast.bench.work import Work
 
-from . import credentials
+from . import credentials, durations
 from .exits import Exit, Stop
 from .output import Json, print_json
 
 
 def bench(
-    seconds: Annotated[float, typer.Option(help="Seconds to measure, after one second of warm-up.")] = 5.0,
+    seconds: Annotated[str, typer.Option(help="How long to measure, after one second of warm-up.")] = "5s",
     concurrency: Annotated[int, typer.Option(help="Number of concurrent acquire-release loops.")] = 256,
     mode: Annotated[
         Mode, typer.Option(help="Workload: cycle gives each loop its own locks, contended makes all loops share one.")
@@ -31,7 +31,7 @@ def bench(
     A cycle acquires and releases a lock through the SDK. With the operator key, the report also shows the servers'
     work: operations per log entry, disk syncs and messages.
     """
-    spec = Spec(mode, seconds, concurrency, processes)
+    spec = Spec(mode, durations.seconds(str(seconds), "--seconds"), concurrency, processes)
     try:
         spec.validate()
     except ValueError as error:
@@ -68,7 +68,7 @@ def _print(report: Report) -> None:
         "machine", f"{machine.cores} cores of {machine.processor}, {machine.memory_gib:g} GiB, {machine.system}"
     )
     table.add_row("version", f"commit {report.commit or 'unknown'}, Python {machine.python}")
-    Console(highlight=False).print(table)
+    Console(highlight=False, markup=False, emoji=False).print(table)
 
 
 def _work(work: Work) -> str:

@@ -19,7 +19,7 @@ from holdfast.errors import OutcomeUnknown, Overloaded, Throttled, Unavailable
 from holdfast.protocol.administration import ContendedList, ContendedLock, HolderDetail, PastHoldDetail, WaiterDetail
 from holdfast.protocol.limits import CONTENDED_SHOWN_MAX, HISTORY_MAX
 
-from .admin import Tenant, ask
+from .admin import Tenant, ask, owner_of
 from .durations import seconds
 from .exits import Exit, Stop
 from .inspect import Name, Prefix
@@ -58,7 +58,7 @@ def history(
                 day(found.at_ms - each.held_ms),
                 duration(each.held_ms),
                 *_caller(each),
-                each.metadata,
+                owner_of(each),
             )
             for each in lock.holders
         ],
@@ -66,7 +66,7 @@ def history(
     _section(
         "Waiters",
         ("mode", "waited", *_CALLER, "owner"),
-        [(_mode(each), duration(each.waited_ms), *_caller(each), each.metadata) for each in found.waiters],
+        [(_mode(each), duration(each.waited_ms), *_caller(each), owner_of(each)) for each in found.waiters],
     )
     _section(
         "Marks",
@@ -117,7 +117,7 @@ def top(
 
     In a terminal, the view refreshes until you press Ctrl-C. When piped or with --json, it is printed once.
     """
-    interval_s = seconds(interval)
+    interval_s = seconds(interval, "--interval")
     if interval_s < INTERVAL_S_MIN:
         raise typer.BadParameter(f"--interval must be at least {INTERVAL_S_MIN:g}s, got {interval}")
     if not as_json and sys.stdout.isatty() and not Console().is_dumb_terminal:
@@ -168,7 +168,7 @@ def _row(each: ContendedLock) -> tuple[object, ...]:
         first = lock.holders[0]
         more = f"(+{lock.holder_count - 1})" if lock.holder_count > 1 else ""
         held_for = duration(first.held_ms)
-        holder = " ".join(filter(None, (first.key_name or first.key, first.address, more, first.metadata)))
+        holder = " ".join(filter(None, (first.key_name or first.key, first.address, more, owner_of(first))))
     return lock.name, lock.waiters, each.waits, duration(each.waited_ms), each.busy, held_for, holder
 
 

@@ -9,7 +9,9 @@ import msgspec
 from holdfast._transport.discovery import Credentials, clusters_here
 from holdfast._transport.url import Address, key_of_environment, parse_url
 from holdfast.errors import InvalidArgument
+from holdfast.protocol.keys import typed_key
 from holdfast.protocol.tls import CA_VARIABLE
+from holdfast.protocol.typed import variable
 
 from .exits import Exit, Stop
 
@@ -20,7 +22,12 @@ def find(*, rules: bool = False) -> Credentials:
     With ``rules``, the operator key alone is enough, because an operator need not be a tenant of the cluster.
     Raises :class:`Stop` (CONFIG) if no credentials are found.
     """
-    url, key, operator = os.environ.get("HOLDFAST_URL", ""), _key(), os.environ.get("HOLDFAST_OPERATOR_KEY", "")
+    url = variable("HOLDFAST_URL")
+    try:
+        key = key_of_environment()
+    except InvalidArgument as error:
+        raise Stop(Exit.CONFIG, str(error)) from None
+    operator = _operator_key(needed=rules)
     if url and (key or (rules and operator)):
         found = Credentials(url, key, operator_key=operator)
         address_of(found)
@@ -34,11 +41,12 @@ def _running(url: str, key: str, missing: str) -> Credentials:
 
     Raises :class:`Stop` (CONFIG) unless there is exactly one. ``missing`` names the key variables for that error.
     """
-    running = [local for local in clusters_here() if not url or local.url == url]
+    wanted = address_of(Credentials(url, key)) if url else None
+    running = [local for local in clusters_here() if wanted in (None, address_of(local))]
     if len(running) == 1 and not key:
-        if running[0].authority:
+        if running[0].authority and not variable(CA_VARIABLE):
             # Both this process and its children need the CA.
-            os.environ.setdefault(CA_VARIABLE, running[0].authority)
+            os.environ[CA_VARIABLE] = running[0].authority
         return running[0]
     if url:
         raise Stop(Exit.CONFIG, f"set {missing} to a key of the cluster at {url}")
@@ -53,11 +61,14 @@ def _running(url: str, key: str, missing: str) -> Credentials:
     )
 
 
-def _key() -> str:
+def _operator_key(*, needed: bool) -> str:
+    """Return HOLDFAST_OPERATOR_KEY. An invalid value stops only the commands that would use it."""
     try:
-        return key_of_environment()
+        return typed_key(variable("HOLDFAST_OPERATOR_KEY"), "HOLDFAST_OPERATOR_KEY")
     except InvalidArgument as error:
-        raise Stop(Exit.CONFIG, str(error)) from None
+        if needed:
+            raise Stop(Exit.CONFIG, str(error)) from None
+        return ""
 
 
 def address_of(found: Credentials) -> Address:

@@ -13,6 +13,7 @@ import holdfast
 from holdfast._client.info import MarkInfo
 from holdfast.errors import NotHeld
 from holdfast.protocol.administration import HolderDetail, LockDetail
+from holdfast.protocol.metadata import metadata_bytes, metadata_fields
 
 from . import credentials
 from .admin import Reason, Tenant, ask, collect
@@ -83,7 +84,7 @@ def steal(
 
     CMD gets the lock ahead of all waiters. In every other respect this works like 'holdfast lock'.
     """
-    ttl_s, wait_s = seconds(ttl), seconds(wait)
+    ttl_s, wait_s = seconds(ttl, "--ttl"), seconds(wait, "--wait")
     return asyncio.run(
         hold(
             name,
@@ -92,7 +93,7 @@ def steal(
             ),
             command,
             ttl_s,
-            seconds(kill_after),
+            seconds(kill_after, "--kill-after"),
         )
     )
 
@@ -149,7 +150,7 @@ def _holder_info(detail: HolderDetail) -> holdfast.HolderInfo:
         shared=detail.mode == "shared",
         permits=detail.permits,
         session=detail.session or None,
-        metadata=detail.metadata.encode(),
+        metadata=metadata_bytes(detail.metadata, detail.metadata_base64),
         held_for=detail.held_ms / 1000,
         remaining=detail.remaining_ms / 1000,
         why=detail.why,
@@ -248,6 +249,6 @@ def _row(holder: holdfast.HolderInfo, capacity: int) -> tuple[str, ...]:
 def _plain(lock: holdfast.LockInfo) -> dict[str, object]:
     plain = dataclasses.asdict(lock)
     for holder in plain["holders"]:
-        holder["metadata"] = printable(holder["metadata"])
+        holder["metadata"], holder["metadata_base64"] = metadata_fields(holder["metadata"])
         holder["leaving"] = holder["leaving"] and holder["leaving"].name.lower()
     return plain

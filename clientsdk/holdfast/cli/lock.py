@@ -90,9 +90,10 @@ def lock(
         raise InvalidArgument("--once-per takes an ordinary exclusive lock: leave out --shared and --tree")
     if wait is None:
         wait = "30s" if once_per is None else "0"
-    ttl_s, wait_s = seconds(ttl), seconds(wait)
-    every_s = None if once_per is None else seconds(once_per)
-    offset_s, tolerance_s = (0.0 if text is None else seconds(text) for text in (offset, tolerance))
+    ttl_s, wait_s = seconds(ttl, "--ttl"), seconds(wait, "--wait")
+    every_s = None if once_per is None else seconds(once_per, "--once-per")
+    offset_s = 0.0 if offset is None else seconds(offset, "--offset")
+    tolerance_s = 0.0 if tolerance is None else seconds(tolerance, "--tolerance")
 
     def acquire(client: holdfast.Client, metadata: str) -> Awaitable[holdfast.Lock]:
         if every_s is not None:
@@ -109,7 +110,7 @@ def lock(
             ).acquire()
         return client.lock(name, ttl=ttl_s, wait=wait_s, shared=shared, tree=tree, metadata=metadata).acquire()
 
-    return asyncio.run(hold(name, acquire, command, ttl_s, seconds(kill_after)))
+    return asyncio.run(hold(name, acquire, command, ttl_s, seconds(kill_after, "--kill-after")))
 
 
 async def hold(

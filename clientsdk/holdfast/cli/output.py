@@ -21,6 +21,8 @@ import typer
 from rich.cells import cell_len, set_cell_size
 from rich.console import Console
 
+from holdfast.protocol.redact import without_keys, without_secrets
+
 Json = Annotated[bool, typer.Option("--json", help="Print the full result as JSON.")]
 
 
@@ -45,7 +47,7 @@ def prepare_output() -> None:
 def note(text: str) -> None:
     # The terminal may be gone. A failure to print must not abort the command.
     with contextlib.suppress(OSError):
-        print(f"holdfast: {text}", file=sys.stderr, flush=True)
+        print(f"holdfast: {without_secrets(text)}", file=sys.stderr, flush=True)
 
 
 def print_json(what: object) -> None:
@@ -69,9 +71,12 @@ def print_rows(columns: Sequence[str], rows: Iterable[Sequence[Any]]) -> None:
 
 
 def printable(text: str | bytes) -> str:
-    """Replace unprintable characters, so that names and metadata from clients cannot control the terminal."""
+    """Replace unprintable characters, so that names and metadata from clients cannot control the terminal.
+
+    The secrets of API keys are hidden too.
+    """
     known = text if isinstance(text, str) else text.decode(errors="replace")
-    return "".join(c if c.isprintable() else "\ufffd" for c in known)
+    return "".join(c if c.isprintable() else "\ufffd" for c in without_keys(known))
 
 
 def _shown(text: str) -> str:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+import io
 import signal
 import sys
 from typing import Annotated
@@ -11,6 +12,7 @@ import typer
 
 import holdfast
 from holdfast.protocol.errors import HoldfastError
+from holdfast.protocol.redact import without_secrets
 
 from . import admin, contention, inspect, servers, tenants
 from .agent import agent
@@ -89,6 +91,17 @@ def _program_for(arguments: list[str]) -> typer.Typer:
     return one if one.registered_groups or one.registered_commands else program
 
 
+def _show_usage_error(error: typer.TyperException) -> None:
+    """Print a usage error without the secrets in the arguments that it repeats."""
+    show = getattr(error, "show", None)
+    if show is None:
+        note(str(error))
+        return
+    text = io.StringIO()
+    show(text)
+    print(without_secrets(text.getvalue()), end="", file=sys.stderr)
+
+
 def run_program(arguments: list[str]) -> int:
     prepare_output()
     try:
@@ -97,8 +110,7 @@ def run_program(arguments: list[str]) -> int:
     except typer.Exit as error:
         return error.exit_code
     except typer.TyperException as error:
-        show = getattr(error, "show", None)
-        show() if show is not None else note(str(error))
+        _show_usage_error(error)
         return Exit.USAGE
     except Stop as error:
         note(str(error))

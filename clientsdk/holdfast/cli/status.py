@@ -79,7 +79,7 @@ def _behind(cluster: ClusterStatus, fetch: Callable[[], ClusterStatus]) -> list[
 
 def _print(cluster: ClusterStatus, *, details: bool) -> None:
     # Programs read piped output line by line, so never wrap it.
-    console = Console() if sys.stdout.isatty() else Console(width=200)
+    console = Console(width=None if sys.stdout.isatty() else 200, markup=False, emoji=False)
     pid = f" (pid {cluster.router.pid})" if cluster.whole else ""
     console.print(f"router {cluster.router.address}{pid}", highlight=False)
     rows = [(group, node) for node in cluster.nodes for group in node.groups]

@@ -10,7 +10,9 @@ from msgspec.structs import asdict
 from holdfast.admin import Admin
 from holdfast.protocol.administration import KeyInfo, KeyUsage, TenantInfo
 from holdfast.protocol.errors import Conflict, OutcomeUnknown, Overloaded, Throttled, Unavailable
+from holdfast.protocol.redact import quoted
 from holdfast.protocol.tenants import DEFAULT_PLAN, PLANS, KeyRole, Quotas
+from holdfast.protocol.typed import cleaned, typed_integer
 
 from .admin import Named, ask, collect
 from .exits import Exit
@@ -28,7 +30,9 @@ QuotaValues = Annotated[
     list[str] | None,
     typer.Option("--quota", metavar="NAME=N", help=f"Set a quota (repeatable): {', '.join(Quotas.__struct_fields__)}."),
 ]
-KeyId = Annotated[str, typer.Argument(metavar="KEY_ID", help="Key id: the middle part of hf_ID_SECRET.")]
+KeyId = Annotated[
+    str, typer.Argument(metavar="KEY_ID", help="Key id (the middle part of hf_ID_SECRET), or the whole key.")
+]
 
 
 @tenant.command(name="create")
@@ -186,12 +190,16 @@ def revoke(key_id: KeyId) -> int:
 def _quotas(given: list[str] | None) -> dict[str, int]:
     found: dict[str, int] = {}
     for text in given or []:
-        name, _, number = text.partition("=")
-        if name not in Quotas.__struct_fields__ or not number.isdecimal():
+        name, _, number = cleaned(text).partition("=")
+        name = name.strip().lower().replace("-", "_")
+        if name not in Quotas.__struct_fields__ or not number:
             raise typer.BadParameter(
-                f"--quota must be NAME=N with NAME one of {', '.join(Quotas.__struct_fields__)}, got {text!r}"
+                f"--quota must be NAME=N with NAME one of {', '.join(Quotas.__struct_fields__)}, got {quoted(text)}"
             )
-        found[name] = int(number)
+        try:
+            found[name] = typed_integer(number)
+        except ValueError as error:
+            raise typer.BadParameter(f"--quota must be NAME=N, and N {error}") from None
     return found
 
 

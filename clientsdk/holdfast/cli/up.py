@@ -20,6 +20,7 @@ import typer
 from holdfast._transport.discovery import Credentials, announce
 from holdfast.cluster import ClusterError, LocalCluster, Shape
 from holdfast.protocol.tls import CA_VARIABLE
+from holdfast.protocol.typed import typed_path
 from holdfast.servers.settings import SettingError, configure
 
 from .exits import Exit, Signalled, Stop
@@ -29,6 +30,7 @@ from .servers import need_servers
 
 LOOK_S = 0.5
 GRACE_S = 5.0
+NODES_MAX = 256
 STOPPING = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP)
 
 
@@ -41,7 +43,7 @@ def up(
     groups: Annotated[int | None, typer.Option(help="Number of lock groups. A new cluster has 2 by default.")] = None,
     replicas: Annotated[int | None, typer.Option(help="Number of replicas per group: 1, 3 or 5.")] = None,
     data: Annotated[
-        Path | None,
+        str | None,
         typer.Option(metavar="DIR", help="Directory for the cluster's data. Defaults to a temporary directory."),
     ] = None,
     listen: Annotated[
@@ -67,19 +69,23 @@ def up(
     need_servers()
     shape = _shape(nodes, groups, replicas)
     try:
+        directory = None if data is None else typed_path(data)
+    except ValueError as error:
+        raise typer.BadParameter(f"--data {error}") from None
+    try:
         ratio = configure("router", {"trace_ratio": trace_ratio, "otlp_endpoint": otlp_endpoint}).values["trace_ratio"]
     except SettingError as error:
         raise typer.BadParameter(str(error)) from None
     if ratio is None and not command:
         ratio = 1.0  # Trace everything for the console, but not under a command, which may be a benchmark.
     make = partial(
-        LocalCluster, data, shape=shape, listen=listen, tls=tls, trace_ratio=ratio, otlp_endpoint=otlp_endpoint
+        LocalCluster, directory, shape=shape, listen=listen, tls=tls, trace_ratio=ratio, otlp_endpoint=otlp_endpoint
     )
     try:
         with _interruptible(), _running(make()) as cluster, _announced(cluster):
             if command:
                 return asyncio.run(_run(cluster, command))
-            return asyncio.run(_serve(cluster, data))
+            return asyncio.run(_serve(cluster, directory))
     except ClusterError as error:
         raise Stop(Exit.UNAVAILABLE if error.port_taken else Exit.CONFIG, str(error)) from None
 
@@ -90,7 +96,11 @@ def _shape(nodes: int | None, groups: int | None, replicas: int | None) -> Shape
     count = 3 if nodes is None else nodes
     if count < 1:
         raise typer.BadParameter(f"--nodes must be at least 1, got {count}")
-    return Shape(count, 2 if groups is None else groups, replicas or (3 if count >= 3 else 1))
+    if count > NODES_MAX:
+        raise typer.BadParameter(f"--nodes must be at most {NODES_MAX} on one machine, got {count}")
+    if replicas is None:
+        replicas = 3 if count >= 3 else 1
+    return Shape(count, 2 if groups is None else groups, replicas)
 
 
 @contextlib.contextmanager

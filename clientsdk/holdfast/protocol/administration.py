@@ -359,6 +359,8 @@ class HolderDetail(Struct, frozen=True):
     """The name of that key, or empty if the key has been revoked."""
     address: str = ""
     """The network address of the holder. Empty below level 4."""
+    metadata_base64: str = ""
+    """The metadata in base64, if it is not valid UTF-8. ``metadata`` is then empty."""
 
 
 class MarkDetail(Struct, frozen=True):
@@ -414,6 +416,8 @@ class WaiterDetail(Struct, frozen=True):
     """The name of that key, or empty if the key has been revoked."""
     address: str
     """The network address of the waiter."""
+    metadata_base64: str = ""
+    """The metadata in base64, if it is not valid UTF-8. ``metadata`` is then empty."""
 
 
 class PastHoldDetail(Struct, frozen=True):
@@ -508,6 +512,8 @@ class SessionDetail(Struct, frozen=True):
     """The number of acquires waiting in this group."""
     metadata: str
     """The metadata that the session's owner supplied."""
+    metadata_base64: str = ""
+    """The metadata in base64, if it is not valid UTF-8. ``metadata`` is then empty."""
 
 
 class SessionList(Struct, frozen=True):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import datetime
 import math
 import re
 from typing import Final
@@ -20,6 +21,9 @@ _NAMES: Final = {
 }
 _UNITS: Final = {name: size for size, names in _NAMES.items() for name in names.split()}
 _PART: Final = re.compile(r"(\+?[\d_.]+(?:[eE][-+]?\d+)?)\s*([a-zA-Z]*)\s*")
+_DATE: Final = re.compile(r"\d{4}-\d\d-\d\d|(19[7-9]|2[01]\d)\d{5}")
+_PARTIAL_DATE: Final = re.compile(r"20[2-9]\d(0[1-9]|1[0-2])?")
+_YEAR_10000_MS: Final = 253_402_300_800_000
 
 
 def typed_seconds(text: str) -> float:
@@ -39,3 +43,42 @@ def typed_seconds(text: str) -> float:
     if not 0 <= value < math.inf:
         raise ValueError(f"{quoted(text)} is not a duration: write 500ms, 10s, 5m, 1h30m, 7d or 1w")
     return value
+
+
+def typed_moment_ms(text: str, now_ms: int) -> int:
+    """Parse a point in time and return it as Unix time in milliseconds.
+
+    The text is an RFC 3339 timestamp, a date (its start in UTC), a Unix time in seconds or milliseconds, or a duration
+    before ``now_ms``. Raises ``ValueError`` for any other format, an ambiguous value, or a time before 1970.
+    """
+    try:
+        found_ms = _moment_ms(cleaned(text), now_ms)
+        if not 0 <= found_ms < _YEAR_10000_MS:
+            raise ValueError("it must be between the years 1970 and 9999")
+    except ValueError as error:
+        raise ValueError(f"{quoted(text)} is not a time: {error}") from None
+    return round(found_ms)
+
+
+def _moment_ms(text: str, now_ms: int) -> float:
+    advice = "write 2026-08-01, 2026-08-01T09:30:00Z, or 2h for two hours ago"
+    if _DATE.fullmatch(text):
+        with contextlib.suppress(ValueError):
+            return 1000 * datetime.datetime.fromisoformat(text).replace(tzinfo=datetime.UTC).timestamp()
+        raise ValueError("there is no such date (the order is year, month, day)")
+    if re.fullmatch(r"1\d{9}(\d{3})?", text):
+        return int(text.ljust(13, "0"))
+    with contextlib.suppress(ValueError):
+        moment = datetime.datetime.fromisoformat(text.upper())
+        if moment.tzinfo is not None:
+            return 1000 * moment.timestamp()
+        if not text.isdecimal():
+            advice = "add the time zone, as in 2026-08-01T09:30:00Z or 2026-08-01T11:30:00+02:00"
+    try:
+        age_s = typed_seconds(text)
+    except ValueError:
+        raise ValueError(advice) from None
+    # A long number is more likely a date in another order than an age, unless it is a whole number of hours.
+    if text.isdecimal() and (_PARTIAL_DATE.fullmatch(text) or (len(text) >= 8 and age_s % 3600)):
+        raise ValueError(f"it could be a date or a number of seconds, so {advice}")
+    return now_ms - 1000 * age_s

@@ -21,6 +21,8 @@ _AROUND: Final = r"[\s\"'`\u2018-\u201f\u200b\ufeff]*"
 """The characters that editors, shells and documents leave around a key: whitespace, quotes and a byte-order mark."""
 _BEFORE: Final = rf"{_AROUND}(?:(?i:bearer)\b{_AROUND})?"
 _TYPED: Final = re.compile(rf"{_BEFORE}(hf_[A-Za-z0-9_-]+|){_AROUND}")
+_ID: Final = rf"([a-zA-Z2-7]{{{ID_CHARS}}})"
+_TYPED_ID: Final = re.compile(rf"{_BEFORE}(?:{_ID}|hf_{_ID}(?:_[A-Za-z0-9_-]*)?){_AROUND}")
 _BEGUN: Final = re.compile(rf"{_BEFORE}hf_")
 
 
@@ -66,6 +68,20 @@ def typed_key(text: str, source: str) -> str:
     else:
         flaw = "it has characters that keys never contain"
     raise InvalidArgument(f"{source} is not an API key: {flaw}. Copy only the key, which has the form hf_ID_SECRET")
+
+
+def typed_key_id(text: str) -> str:
+    """Extract a key's id from user input, which may also be the whole key.
+
+    Raises :class:`InvalidArgument` with a message that never includes the input, which may be a secret.
+    """
+    found = _TYPED_ID.fullmatch(text)
+    if found is None:
+        raise InvalidArgument(
+            f"a key id must be the {ID_CHARS} letters and digits in the middle of hf_ID_SECRET, or the whole key: "
+            "'holdfast key list' shows the id for each name"
+        )
+    return (found[1] or found[2]).lower()
 
 
 def digest_of(salt: bytes, secret: str) -> bytes:

@@ -10,10 +10,12 @@ import msgspec
 REDACTED: Final = "<hidden>"
 QUOTED_CHARS_MAX: Final = 200
 
-_KEY: Final = re.compile(r"(hf_[a-z2-7]{12}_)[\w-]{32,}", re.ASCII | re.IGNORECASE)
-"""An API key, also one that lost a few characters when it was copied. The group is its public part."""
-_USER_INFO: Final = re.compile(r"(?<=://)(?:(?!://)\S){1,512}(?=@)")
-_BARE_USER_INFO: Final = re.compile(r"\A(?!.*://)([^:@]*:).+(?=@)", re.DOTALL)
+_KEY: Final = re.compile(r"((?i:hf_[a-z0-9]{8,16}_))(?:[\w-]{43,}|(?=[\w-]{0,42}[A-Z])[\w-]{16,})", re.ASCII)
+"""An API key, also one that lost some characters when it was copied. The group is its public part."""
+_BARE_SECRET: Final = re.compile(r"\s*(?=.*[A-Z])(?=.*[a-z])[\w-]{43}\s*", re.ASCII)
+_USER_INFO: Final = re.compile(r"(?<=://)(?:[^\s/]{1,512}|[^\s/:]{0,64}:(?!\d+/)(?:(?!://)\S){1,512})(?=@)")
+_ANY_USER_INFO: Final = re.compile(r"\A(.*?://|[^:@]*:).*(?=@)", re.DOTALL)
+"""Everything that may be a password in a value that was rejected, and therefore need not be a valid URL."""
 _PARAMETER: Final = re.compile(r"([?&;][\w-]{0,32}(?:password|passwd|secret|api[_-]?key)=)[^\s&'\"]+", re.IGNORECASE)
 _PRIVATE_KEY: Final = re.compile(r"(-----BEGIN [A-Z ]*PRIVATE KEY-----).*?(?=-----END|\Z)", re.DOTALL)
 
@@ -40,7 +42,9 @@ def quoted(value: object) -> str:
     if isinstance(value, int) and value.bit_length() > 256:
         return "a number of more than 77 digits"  # repr() fails beyond 4,300 digits.
     if isinstance(value, str):
-        value = _BARE_USER_INFO.sub(rf"\1{REDACTED}", without_secrets(value))
+        if _BARE_SECRET.fullmatch(value):
+            return REDACTED
+        value = without_secrets(_ANY_USER_INFO.sub(rf"\1{REDACTED}", value[:4096]))
     text = without_secrets(repr(value))
     return text if len(text) <= QUOTED_CHARS_MAX else f"{text[:QUOTED_CHARS_MAX]}..."
 

@@ -48,17 +48,17 @@ def typed_path(text: str | os.PathLike[str], base: Path | None = None) -> Path:
     except ValueError:
         raise ValueError(f"must be a path that the file system can represent, got {quoted(text)}") from None
     base = base or Path()
-    if not text.startswith("~") and os.path.lexists(base / text):
+    home = os.path.expanduser(text)
+    if os.path.lexists(base / text) and (home == text or not os.path.lexists(home)):
         return base / text
     text = cleaned(text)
     if has_key(text):
         raise ValueError("must be a path, got an API key")
     if "-----BEGIN" in text:
         raise ValueError("must be a path, got the contents of a PEM file")
-    expanded = os.path.expanduser(text)
-    if expanded.startswith("~") and not os.path.lexists(base / text):
-        raise ValueError(f"must be a path, got {quoted(text)}, whose home directory is unknown")
-    return base / expanded
+    if re.match(r"[a-z][a-z+]+://", text):
+        raise ValueError(f"must be a path, got the URL {quoted(text)}")
+    return base / os.path.expanduser(text)
 
 
 def typed_integer(text: str, least: int = 0, most: int = 2**63 - 1) -> int:
@@ -70,6 +70,14 @@ def typed_integer(text: str, least: int = 0, most: int = 2**63 - 1) -> int:
     except ValueError:
         pass
     raise ValueError(f"must be an integer from {least} to {most}, got {quoted(text)}")
+
+
+def typed_flag(text: str) -> bool:
+    """Parse true or false, which may also be written as yes or no, on or off, or 1 or 0."""
+    word = cleaned(text).lower()
+    if word not in ("true", "yes", "on", "1", "false", "no", "off", "0"):
+        raise ValueError(f"must be true or false, got {quoted(text)}")
+    return word in ("true", "yes", "on", "1")
 
 
 def file_text(data: bytes, errors: str = "strict") -> str:

@@ -12,6 +12,7 @@ from holdfast.protocol.addresses import split_address
 from holdfast.protocol.frames import UNREADABLE
 from holdfast.protocol.messages import GroupRecord, NodeRecord
 from holdfast.protocol.redact import redacted
+from holdfast.protocol.typed import file_text
 
 
 class FormationError(Exception):
@@ -69,7 +70,7 @@ def unreadable(place: str, why: str) -> FormationError:
 def decode_formation(raw: bytes, place: str, kind: type[File]) -> File:
     """Decode and validate a formation. ``place`` names the file in the message of a :class:`FormationError`."""
     try:
-        formation = msgspec.json.decode(raw, type=kind)
+        formation = msgspec.json.decode(file_text(raw), type=kind)
     except UNREADABLE as error:
         raise FormationError(
             f"{place} is not a formation file ({error}); restore it from another node's copy"

@@ -11,6 +11,7 @@ from collections.abc import Hashable
 from typing import Any, Final
 
 from holdfast.protocol.limits import LINK_COMPLAINT_S
+from holdfast.protocol.redact import without_secrets
 from holdfast.protocol.version import package_version
 
 from .settings import Configuration
@@ -54,7 +55,16 @@ class JsonLines(logging.Formatter):
         line["timestamp"] = datetime.datetime.fromtimestamp(record.created, datetime.UTC).isoformat()[:-6] + "Z"
         if record.exc_info:
             line["exception"] = self.formatException(record.exc_info)
-        return json.dumps(line, default=repr)
+        return json.dumps(_hidden(line), default=lambda value: without_secrets(repr(value)))
+
+
+def _hidden(value: Any) -> Any:
+    """Return the value without the secrets in its strings."""
+    if isinstance(value, str):
+        return without_secrets(value)
+    if isinstance(value, dict):
+        return {name: _hidden(each) for name, each in value.items()}
+    return [_hidden(each) for each in value] if isinstance(value, list | tuple) else value
 
 
 def configure_logs(level: int | str = logging.INFO) -> None:

@@ -15,17 +15,18 @@ import re
 import socket
 from collections.abc import Callable, Iterable, Mapping
 from pathlib import Path
-from typing import Any, Final
-from urllib.parse import urlsplit
+from typing import Any, Final, NoReturn
+from urllib.parse import unquote, urlsplit
 
 import msgspec
 
-from holdfast.protocol.addresses import SET_BY_KUBERNETES, split_address
+from holdfast.protocol.addresses import SET_BY_KUBERNETES, join_address, typed_address, typed_origin
 from holdfast.protocol.agent import IDLE_LOCKS, MAX_HOLD_MS_DEFAULT, MAX_HOLD_MS_MAX
 from holdfast.protocol.characters import PYTHONS
-from holdfast.protocol.keys import split_key
+from holdfast.protocol.durations import typed_seconds
 from holdfast.protocol.limits import META_SILENCE_S, TRACES_PER_SECOND
-from holdfast.protocol.redact import REDACTED
+from holdfast.protocol.redact import REDACTED, has_key, quoted, without_secrets
+from holdfast.protocol.typed import cleaned, file_text, typed_flag, typed_integer, typed_path
 
 NODE, ROUTER, AGENT = SERVERS = ("node", "router", "agent")
 LOG_LEVELS: Final = ("debug", "info", "warning", "error")
@@ -39,20 +40,47 @@ They are set by Kubernetes, or by an agent that passes on its state during a rel
 class SettingError(ValueError):
     """A setting is invalid. The message says where it was set and how to fix it."""
 
+    def __init__(self, message: str) -> None:
+        super().__init__(without_secrets(message))
+
+
+class Parser(argparse.ArgumentParser):
+    """An argument parser whose usage errors hide the secrets in the arguments that they repeat."""
+
+    def error(self, message: str) -> NoReturn:
+        super().error(without_secrets(message))
+
+
+def path_argument(text: str) -> Path:
+    """Parse a path for the ``type`` of an argparse argument."""
+    try:
+        return typed_path(text)
+    except ValueError as error:
+        raise argparse.ArgumentTypeError(str(error)) from None
+
 
 # Parsers for setting values. Each takes a string and raises ValueError if it is invalid.
 
 
 def listening_address(text: str) -> str:
-    host, port = split_address(text, port_min=0)
-    return f"{host}:{port}"
+    return join_address(*typed_address(text, port_min=0))
+
+
+def _optional_address(text: str) -> str:
+    return text and listening_address(text)
+
+
+def _socket_path(text: str) -> Path:
+    if re.fullmatch(r"[^/]*:\d+", cleaned(text)):
+        raise ValueError(f"must be the path of a Unix socket, got the network address {quoted(text)}")
+    return typed_path(text)
 
 
 def reachable_address(text: str) -> str:
-    host, port = split_address(text)
+    host, port = typed_address(text)
     if is_wildcard(host):
         raise ValueError(f"must be an address that other servers can connect to, got the wildcard {text}")
-    return f"{host}:{port}"
+    return join_address(host, port)
 
 
 def is_wildcard(host: str) -> bool:
@@ -64,20 +92,15 @@ def is_wildcard(host: str) -> bool:
     return False
 
 
-def _flag(text: str) -> bool:
-    try:
-        return {"true": True, "1": True, "yes": True, "false": False, "0": False, "no": False}[text.lower()]
-    except KeyError:
-        raise ValueError(f"must be true or false, got {text!r}") from None
-
-
 def _seconds(above: float, most: float = float("inf")) -> Callable[[str], float]:
     def read(text: str) -> float:
         try:
-            value = float(text)
+            value = -typed_seconds(text[1:]) if text.startswith("-") else typed_seconds(text)
         except ValueError:
-            raise ValueError(f"must be a number of seconds, got {text!r}") from None
-        if not above < value <= most or value == float("inf"):
+            raise ValueError(
+                f"must be a number of seconds or a duration such as 5min or 1h30m, got {quoted(text)}"
+            ) from None
+        if not above < value <= most:
             upper = f" and at most {most:g} s" if most < float("inf") else ""
             raise ValueError(f"must be greater than {above:g} s{upper}, got {text}")
         return value
@@ -86,16 +109,17 @@ def _seconds(above: float, most: float = float("inf")) -> Callable[[str], float]
 
 
 def _count(text: str) -> int:
-    if not (text.isascii() and text.isdecimal()):
-        raise ValueError(f"must be a non-negative integer, got {text!r}")
-    return int(text)
+    try:
+        return typed_integer(text)
+    except ValueError:
+        raise ValueError(f"must be a non-negative integer below 2^63, got {quoted(text)}") from None
 
 
 def ratio(text: str) -> float:
     with contextlib.suppress(ValueError):
         if 0 <= float(text) <= 1:
             return float(text)
-    raise ValueError(f"must be a number from 0 to 1 (0.01 is one in a hundred), got {text!r}")
+    raise ValueError(f"must be a number from 0 to 1 (0.01 is one in a hundred), got {quoted(text)}")
 
 
 def collector_url(text: str) -> str:
@@ -103,40 +127,42 @@ def collector_url(text: str) -> str:
         raise ValueError(
             "the URL must not contain credentials or a query, because it is logged: use OTEL_EXPORTER_OTLP_HEADERS"
         )
+    text = cleaned(text)
     with contextlib.suppress(ValueError):
         url = urlsplit(text)
-        if url.scheme in ("http", "https") and url.hostname and url.port != 0:
-            if url.path.endswith(("/v1/traces", "/v1/metrics")):
+        if url.scheme in ("http", "https") and text.isprintable() and not has_key(text) and "#" not in text:
+            typed_address(unquote(url.netloc).removesuffix(":"), port_default=80)
+            if url.path.rstrip("/").endswith(("/v1/traces", "/v1/metrics")):
                 return text.rpartition("/v1/")[0]
             return text
-    raise ValueError(f"must be the URL of a collector, such as http://localhost:4318, got {text!r}")
+    raise ValueError(f"must be the URL of a collector, such as http://localhost:4318, got {quoted(text)}")
 
 
 def _mode(text: str) -> str:
     if not re.fullmatch("0?[0-7]{1,3}", text) or not int(text, 8):
-        raise ValueError(f"must be a file mode such as 660, got {text!r}")
+        raise ValueError(f"must be a file mode such as 660, got {quoted(text)}")
     return text
 
 
 def _key_file(text: str) -> str:
     uid, colon, file = text.partition(":")
-    if split_key(file or text) is not None:
+    if has_key(text) and not os.path.lexists(file):
         raise ValueError("must be UID:FILE with the path of a key file, not the key itself")
     if not (colon and file and uid.isascii() and uid.isdecimal()):
-        raise ValueError(f"must be UID:FILE (a numeric user id and the path of a key file), got {text!r}")
-    return text
+        raise ValueError(f"must be UID:FILE (a numeric user id and the path of a key file), got {quoted(text)}")
+    return f"{typed_integer(uid, most=2**32 - 1)}:{typed_path(file)}"
 
 
 def _log_level(text: str) -> str:
     if text.lower() not in LOG_LEVELS:
-        raise ValueError(f"must be one of {', '.join(LOG_LEVELS)}, got {text!r}")
+        raise ValueError(f"must be one of {', '.join(LOG_LEVELS)}, got {quoted(text)}")
     return text.lower()
 
 
 def _python(text: str) -> str:
     version = ".".join(text.split(".")[:2])
     if version not in PYTHONS:
-        raise ValueError(f"the version of Python must be one of {', '.join(PYTHONS)}, got {text!r}")
+        raise ValueError(f"the version of Python must be one of {', '.join(PYTHONS)}, got {quoted(text)}")
     return version
 
 
@@ -188,12 +214,12 @@ class Setting(msgspec.Struct, frozen=True):
 
 
 def _file(name: str, servers: tuple[str, ...], help: str, **more: Any) -> Setting:  # noqa: A002 - the field's name
-    return Setting(name, servers, help, "FILE", read=Path, placed=_file_of, **more)
+    return Setting(name, servers, help, "FILE", read=typed_path, placed=_file_of, **more)
 
 
 SETTINGS: Final = (
     Setting(
-        "data", (NODE,), "data directory that 'holdfast node form' created", "DIR", read=Path, placed=_file_of,
+        "data", (NODE,), "data directory that 'holdfast node form' created", "DIR", read=typed_path, placed=_file_of,
         required=True,
     ),
     _file("formation", (ROUTER,), "path of the cluster's formation.json", required=True),
@@ -201,7 +227,8 @@ SETTINGS: Final = (
         "listen", (NODE,), "address to listen on; defaults to the node's address in the formation", "HOST:PORT",
         read=listening_address,
     ),
-    Setting("listen", (ROUTER,), "address to listen on for SDK clients", "HOST:PORT", default="127.0.0.1:8420"),
+    Setting("listen", (ROUTER,), "address to listen on for SDK clients", "HOST:PORT", read=listening_address,
+            default="127.0.0.1:8420"),
     Setting(
         "advertise", (NODE,), "address at which other servers reach this node, if not the listening one", "HOST:PORT",
         read=reachable_address,
@@ -214,15 +241,15 @@ SETTINGS: Final = (
     Setting("metrics", (NODE, AGENT), "address for Prometheus's /metrics", "HOST:PORT", read=listening_address),
     Setting(
         "http", (ROUTER,), "address of the HTTP API; defaults to the --listen port plus 1; '' disables it",
-        "HOST:PORT", may_be_empty=True,
+        "HOST:PORT", read=_optional_address, may_be_empty=True,
     ),
     Setting(
         "grpc", (ROUTER,), "address of the gRPC API; defaults to the --listen port plus 2; '' disables it",
-        "HOST:PORT", may_be_empty=True,
+        "HOST:PORT", read=_optional_address, may_be_empty=True,
     ),
     Setting(
-        "cors-origin", (ROUTER,), "web origin whose pages may call the HTTP API; repeatable", "ORIGIN", several=True,
-        default=(),
+        "cors-origin", (ROUTER,), "web origin whose pages may call the HTTP API; repeatable", "ORIGIN",
+        read=typed_origin, several=True, default=(),
     ),
     _file("tls-cert", (NODE, ROUTER), "TLS certificate chain of this {server} (PEM)"),
     _file("tls-key", (NODE, ROUTER), "private key for --tls-cert (PEM)"),
@@ -232,11 +259,12 @@ SETTINGS: Final = (
     _file("tls-peer-cert", (ROUTER,), "certificate chain to present to nodes (PEM); defaults to --tls-cert"),
     _file("tls-peer-key", (ROUTER,), "private key for --tls-peer-cert (PEM)"),
     Setting(
-        "plaintext", (NODE,), "allow listening without TLS on an address that other machines can reach", read=_flag,
-        of=bool, default=False,
+        "plaintext", (NODE,), "allow listening without TLS on an address that other machines can reach",
+        read=typed_flag, of=bool, default=False,
     ),
     Setting(
-        "plaintext", (ROUTER,), "allow connections with other machines without TLS", read=_flag, of=bool, default=False
+        "plaintext", (ROUTER,), "allow connections with other machines without TLS", read=typed_flag,
+        of=bool, default=False,
     ),
     Setting(
         "meta-silence", (ROUTER,), "reject new work after this many seconds without the meta group", "SECONDS",
@@ -252,7 +280,7 @@ SETTINGS: Final = (
     Setting(
         "listen", (AGENT,),
         "path of the agent's socket; defaults to the one in the URL, then $XDG_RUNTIME_DIR/holdfast-agent.sock, then "
-        "/run/holdfast/agent.sock", "PATH", read=Path, placed=_file_of,
+        "/run/holdfast/agent.sock", "PATH", read=_socket_path, placed=_file_of,
     ),
     Setting("mode", (AGENT,), "file mode of the socket, for access control", "OCTAL", read=_mode, default="600"),
     Setting(
@@ -272,8 +300,8 @@ SETTINGS: Final = (
     _file("tls-key", (AGENT,), "private key for --tls-cert (PEM)"),
     _file("tls-ca", (AGENT,), "require /metrics clients to present a certificate signed by this CA (PEM)"),
     Setting(
-        "plaintext", (AGENT,), "allow /metrics without TLS on an address that other machines can reach", read=_flag,
-        of=bool, default=False,
+        "plaintext", (AGENT,), "allow /metrics without TLS on an address that other machines can reach",
+        read=typed_flag, of=bool, default=False,
     ),
     Setting(
         "otlp-endpoint", SERVERS,
@@ -339,7 +367,7 @@ class Configuration(msgspec.Struct, frozen=True):
                 lines.append(f"# {setting.name} is set and not shown; {origin}")
             else:
                 lines.append(f"{setting.name} = {_toml(_whole(setting, value))}  # {origin}")
-        return "\n".join(lines)
+        return "\n".join(lines).encode(errors="backslashreplace").decode()  # A path need not be valid UTF-8.
 
     def shown(self) -> dict[str, Any]:
         """Return the settings that have a value, with secrets redacted, for the log."""
@@ -372,16 +400,20 @@ def configure(server: str, options: Mapping[str, Any], environment: Mapping[str,
     """
     _check_variables(server, environment)
     file = options.get("config")
-    said = _read_file(Path(file), server) if file else {}
+    try:
+        path = typed_path(file) if file else None
+    except ValueError as error:
+        raise SettingError(f"argument --config: {error}") from None
+    said = _read_file(path, server) if path else {}
     values, origins = {}, {}
     for setting in settings_of(server):
         value, origin = setting.default, "default"
-        if setting.name in said:
-            value, origin = _from_file(setting, said[setting.name], Path(file or ""), server), f"from {file}"
+        if path and setting.name in said:
+            value, origin = _from_file(setting, said[setting.name], path, server), f"from {path}"
         variable = setting.variable_of(server)
         text = environment.get(variable)
-        if text or (text is not None and setting.may_be_empty):
-            texts = [part.strip() for part in text.split(",") if part.strip()] if setting.several else text
+        if text is not None and (cleaned(text) or setting.may_be_empty):
+            texts = _items(text) if setting.several else text
             value, origin = _read(setting, texts, variable), f"from {variable}"
         if options.get(setting.attribute) is not None:
             value = _read(setting, options[setting.attribute], f"argument --{setting.name}")
@@ -406,9 +438,20 @@ def apply(
     return configuration
 
 
+def _items(text: str) -> list[str]:
+    """Split a comma-separated variable. Quotes may surround the whole list or each item."""
+    whole = cleaned(text)
+    parts = (text if re.search(r"[\"']\s*,", whole) else whole).split(",")
+    return [item for item in map(cleaned, parts) if item]
+
+
 def _read(setting: Setting, text: Any, source: str) -> Any:
+    def read(one: str) -> Any:
+        # A path is cleaned by its parser, and only if no file has the exact name.
+        return setting.read(one if setting.metavar in ("FILE", "DIR", "PATH") else cleaned(one))
+
     try:
-        return tuple(setting.read(one) for one in text) if setting.several else setting.read(text)
+        return tuple(map(read, text)) if setting.several else read(text)
     except ValueError as error:
         raise SettingError(f"{source}: {error}") from None
 
@@ -428,12 +471,12 @@ def _read_file(path: Path, server: str) -> dict[str, Any]:
 
     try:
         raw = path.read_bytes()
-        tables = tomllib.loads(raw.decode("utf-8-sig"))
+        tables = tomllib.loads(file_text(raw))
     except OSError as error:
         raise SettingError(f"argument --config: cannot read {path}: {error.strerror or error}") from None
     except UnicodeDecodeError:
         raise SettingError(f"{path} is not valid UTF-8: save it in that encoding") from None
-    except tomllib.TOMLDecodeError as error:
+    except (ValueError, RecursionError) as error:
         raise SettingError(f"{path} is not valid TOML: {error}") from None
     for name, table in tables.items():
         if not isinstance(table, dict):
@@ -472,6 +515,8 @@ _IN_FILE: Final[Mapping[type, tuple[tuple[type, ...], str]]] = {
 def _from_file(setting: Setting, value: Any, path: Path, server: str) -> Any:
     source = f"{path}: {setting.name} of [{server}]"
     kinds, meant = _IN_FILE[setting.of]
+    if setting.metavar == "SECONDS":
+        kinds, meant = (*kinds, str), f'{meant} of seconds or a quoted duration such as "5min"'
     said = value if setting.several else [value]
     if not isinstance(said, list) or any(type(one) not in kinds for one in said):
         raise SettingError(f"{source} must be {'a list, each item ' if setting.several else ''}{meant}")
@@ -479,7 +524,10 @@ def _from_file(setting: Setting, value: Any, path: Path, server: str) -> Any:
         raise SettingError(f"{source} is empty: leave it out")
 
     def place(file: str) -> str:
-        return str(path.absolute().parent / os.path.expanduser(file))
+        return str(typed_path(file, path.absolute().parent))
 
-    texts = [setting.placed(one, place) if setting.placed else str(one) for one in said]
+    try:
+        texts = [setting.placed(one, place) if setting.placed else str(one) for one in said]
+    except ValueError as error:
+        raise SettingError(f"{source}: {error}") from None
     return _read(setting, texts if setting.several else texts[0], source)

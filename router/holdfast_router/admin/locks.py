@@ -64,6 +64,7 @@ from holdfast.protocol.frames import (
     WaiterView,
 )
 from holdfast.protocol.limits import LIST_PAGE_MAX, REASON_BYTES_MAX, SESSION_ID_BYTES
+from holdfast.protocol.metadata import metadata_fields
 from holdfast.protocol.names import check_name
 from holdfast.protocol.tenants import Principal, Tenant
 
@@ -396,17 +397,19 @@ def _lock(view: LockView, tenant: Tenant) -> LockDetail:
 
 def _holder(view: HolderView, tenant: Tenant) -> HolderDetail:
     leaving = Reason(view.leaving).name.lower() if view.leaving else ""
+    text, encoded = metadata_fields(view.metadata)
     return HolderDetail(
-        view.token, Mode(view.mode).name.lower(), view.permits, view.session.hex(), _text(view.metadata), view.held_ms,
+        view.token, Mode(view.mode).name.lower(), view.permits, view.session.hex(), text, view.held_ms,
         view.remaining_ms, leaving, view.why, view.count, view.delegated, view.tree, view.client,
-        *_caller(view.caller, tenant),
+        *_caller(view.caller, tenant), encoded,
     )  # fmt: skip
 
 
 def _waiter(view: WaiterView, tenant: Tenant) -> WaiterDetail:
+    text, encoded = metadata_fields(view.metadata)
     return WaiterDetail(
-        Mode(view.mode).name.lower(), view.permits, view.session.hex(), _text(view.metadata), view.waited_ms, view.tree,
-        view.client, *_caller(view.caller, tenant),
+        Mode(view.mode).name.lower(), view.permits, view.session.hex(), text, view.waited_ms, view.tree,
+        view.client, *_caller(view.caller, tenant), encoded,
     )  # fmt: skip
 
 
@@ -430,12 +433,14 @@ def _caller(caller: str, tenant: Tenant) -> tuple[str, str, str]:
 
 def _session(group: int, view: SessionView) -> SessionDetail:
     return SessionDetail(
-        view.session.hex(), group, view.ttl_ms, view.remaining_ms, view.held, view.waiting, _text(view.metadata)
+        view.session.hex(),
+        group,
+        view.ttl_ms,
+        view.remaining_ms,
+        view.held,
+        view.waiting,
+        *metadata_fields(view.metadata),
     )
-
-
-def _text(metadata: bytes) -> str:
-    return metadata.decode(errors="replace")
 
 
 STATE_WAIT_S: Final = 1.0

@@ -14,6 +14,7 @@ import msgspec
 
 from holdfast.protocol import administration as asked
 from holdfast.protocol import changes
+from holdfast.protocol.admin_input import check_action, understood
 from holdfast.protocol.administration import AdminRequest, AdminResult, Done, KeyMade, TenantInfo, info_of, key_info
 from holdfast.protocol.changes import CHANGE_ID_BYTES, Action, AuditFilter, Changed, json_of
 from holdfast.protocol.errors import Conflict, Forbidden, HoldfastError, InvalidArgument, NotFound, Overloaded
@@ -110,6 +111,7 @@ class Administration:
         self._admin_limiter.check(principal.tenant)
         if len(number) not in (0, CHANGE_ID_BYTES):
             raise InvalidArgument(f"request id must be {CHANGE_ID_BYTES} bytes, got {len(number)}")
+        request = understood(request)
         self._directory.check_fresh()
         self._in_flight += 1
         try:
@@ -266,6 +268,7 @@ class Administration:
         for text in (request.tenant, request.action, request.target, request.key):
             if len(text) > AUDIT_FILTER_CHARS_MAX:
                 raise InvalidArgument(f"filter must be at most {AUDIT_FILTER_CHARS_MAX} characters, got {len(text)}")
+        check_action(request.action)
         tenant = self._directory.named(request.tenant) if request.tenant else None
         if call.principal.tenant != OPERATOR and request.tenant:
             self._tenant(request.tenant, call)

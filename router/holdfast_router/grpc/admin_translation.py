@@ -10,6 +10,7 @@ from google.protobuf.timestamp_pb2 import Timestamp
 
 from holdfast.errors import InvalidArgument
 from holdfast.protocol import administration as asked
+from holdfast.protocol.metadata import metadata_bytes
 from holdfast.protocol.tenants import KeyRole, Quotas, TenantState
 from holdfast.v1 import admin_pb2 as pb
 from holdfast.v1 import types_pb2 as tpb
@@ -177,7 +178,7 @@ def _holder_of(detail: asked.HolderDetail) -> tpb.Holder:
         mode=MODES_BACK[detail.mode],
         permits=detail.permits,
         session_id=detail.session,
-        metadata=detail.metadata.encode(),
+        metadata=metadata_bytes(detail.metadata, detail.metadata_base64),
         held_for=duration_of(detail.held_ms),
         remaining=duration_of(detail.remaining_ms),
         why=detail.why,
@@ -203,7 +204,7 @@ def _waiter_of(detail: asked.WaiterDetail) -> pb.Waiter:
         mode=MODES_BACK.get(detail.mode),
         permits=detail.permits,
         session_id=detail.session,
-        metadata=detail.metadata.encode(),
+        metadata=metadata_bytes(detail.metadata, detail.metadata_base64),
         waited=duration_of(detail.waited_ms),
         tree=detail.tree,
         caller=_caller_of(detail),
@@ -275,7 +276,7 @@ def part_of(detail: asked.SessionDetail) -> pb.TenantSessionPart:
         remaining=duration_of(detail.remaining_ms),
         held=detail.held,
         waiting=detail.waiting,
-        metadata=detail.metadata,
+        metadata=metadata_bytes(detail.metadata, detail.metadata_base64).decode(errors="replace"),
     )
 
 

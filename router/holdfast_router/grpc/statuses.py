@@ -13,6 +13,7 @@ from google.rpc.status_pb2 import Status
 
 from holdfast.errors import HoldfastError, QuotaExceeded
 from holdfast.protocol.errors import Throttled
+from holdfast.protocol.redact import without_secrets
 
 from ..operations import problem_of
 
@@ -69,7 +70,7 @@ def details_of(error: HoldfastError, *, definite: bool = True) -> bytes:
 
 
 def message_of(error: HoldfastError) -> str:
-    return str(error)[:MESSAGE_CHARS_MAX]
+    return without_secrets(str(error))[:MESSAGE_CHARS_MAX]
 
 
 def _quota_of(error: HoldfastError) -> tuple[str, int] | None:

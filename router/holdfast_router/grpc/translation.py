@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import base64
 import re
 from collections.abc import Callable
 from typing import Any, Final, TypeVar
@@ -12,6 +11,7 @@ from google.protobuf.duration_pb2 import Duration
 
 from holdfast.errors import InvalidArgument
 from holdfast.protocol.frames import Reason
+from holdfast.protocol.metadata import metadata_bytes
 from holdfast.v1 import locks_pb2 as pb
 from holdfast.v1 import sessions_pb2 as spb
 from holdfast.v1 import types_pb2 as tpb
@@ -216,7 +216,7 @@ def _holder_of(holder: op.Holder) -> tpb.Holder:
         mode=MODES_BACK[holder.mode],
         permits=holder.permits,
         session_id=holder.session_id,
-        metadata=_bytes_of(holder.metadata, holder.metadata_base64),
+        metadata=metadata_bytes(holder.metadata, holder.metadata_base64),
         held_for=duration_of(holder.held_ms),
         remaining=duration_of(holder.remaining_ms),
         why=holder.why,
@@ -226,10 +226,6 @@ def _holder_of(holder: op.Holder) -> tpb.Holder:
         tree=holder.tree,
         caller=tpb.Caller(key=holder.key, address=holder.address),
     )
-
-
-def _bytes_of(text: str, encoded: str) -> bytes:
-    return base64.b64decode(encoded) if encoded else text.encode()
 
 
 def news_of(kept: op.SessionKept) -> dict[str, Any]:
@@ -249,5 +245,5 @@ def part_of(state: op.SessionState) -> spb.SessionPart:
         remaining=duration_of(state.remaining_ms),
         held=state.held,
         waiting=state.waiting,
-        metadata=_bytes_of(state.metadata, state.metadata_base64),
+        metadata=metadata_bytes(state.metadata, state.metadata_base64),
     )

@@ -19,7 +19,7 @@ from random import getrandbits
 from typing import Any, Final, cast
 
 import msgspec
-from httptools import HttpParserError, HttpParserUpgrade, HttpRequestParser, parse_url
+from httptools import HttpParserError, HttpParserInvalidURLError, HttpParserUpgrade, HttpRequestParser, parse_url
 from starlette.types import ASGIApp, Message, Scope
 
 from holdfast.errors import BadMessage, Overloaded
@@ -157,8 +157,10 @@ class HttpConnection(asyncio.Protocol):
             self._parser.feed_data(data)
         except HttpParserUpgrade as upgrade:
             self._ignore_upgrade(data[upgrade.args[0] :])
-        except HttpParserError:
-            self._end(UNREADABLE)
+        except HttpParserError as error:
+            # After a space in the URL, the parser expects the protocol's version.
+            is_url = isinstance(error, HttpParserInvalidURLError) or str(error).startswith("Expected HTTP/")
+            self._end(UNENCODED_URL if is_url else UNREADABLE)
 
     def _ignore_upgrade(self, rest: bytes) -> None:
         """Continue with HTTP/1.1 after a request that offers another protocol, as Java's client does for HTTP/2.
@@ -401,6 +403,15 @@ FULL: Final = _closing_response(
 )
 """The response to a connection that exceeds the connection limit."""
 UNREADABLE: Final = _closing_response("Bad Request", details_of(BadMessage("this is not an HTTP/1.1 request")))
+UNENCODED_URL: Final = _closing_response(
+    "Bad Request",
+    details_of(
+        BadMessage(
+            "the URL must be followed by HTTP/1.1, and its spaces and non-ASCII characters must be percent-encoded as "
+            "UTF-8, as in caf%C3%A9: with curl, use -G --data-urlencode"
+        )
+    ),
+)
 HEAD_TOO_LARGE: Final = plain_problem(
     431, "head-too-large", "The request headers are too large", f"headers must be at most {HEADER_BYTES_MAX} bytes"
 )

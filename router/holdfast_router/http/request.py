@@ -171,6 +171,10 @@ def read_query(request: Request, kind: type[S]) -> S:
 
 
 def _query_of(request: Request) -> dict[str, str]:
+    try:
+        unquote(request.scope["query_string"].decode(), errors="strict")
+    except UnicodeDecodeError:
+        raise InvalidArgument("a query must be percent-encoded UTF-8, as in caf%C3%A9") from None
     given = request.query
     if len(given.multi_items()) != len(given):
         raise InvalidArgument("a query parameter must not be repeated")

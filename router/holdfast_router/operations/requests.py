@@ -5,7 +5,6 @@ Durations are integer milliseconds. String limits are in UTF-8 bytes and are che
 
 from __future__ import annotations
 
-import base64
 from typing import Annotated, Final, Literal
 
 from msgspec import UNSET, Meta, Struct, UnsetType, ValidationError
@@ -24,6 +23,7 @@ from holdfast.protocol.limits import (
     TTL_MS_MAX,
     TTL_MS_MIN,
 )
+from holdfast.protocol.metadata import metadata_fields
 
 LONG_POLL_MS_MAX = 300_000
 """The longest time that one request may wait for a lock. A client that wants to wait longer sends another request."""
@@ -469,7 +469,7 @@ def lock_state(view: LockView) -> LockState:
 
 
 def _holder(view: HolderView) -> Holder:
-    text, encoded = _metadata(view.metadata)
+    text, encoded = metadata_fields(view.metadata)
     key, _, address = view.caller.partition(" ")
     return Holder(
         token=view.token,
@@ -491,7 +491,7 @@ def _holder(view: HolderView) -> Holder:
 
 
 def session_state(view: SessionView, group: int) -> SessionState:
-    metadata, encoded = _metadata(view.metadata)
+    metadata, encoded = metadata_fields(view.metadata)
     return SessionState(
         id=view.session.hex(),
         group=group,
@@ -502,11 +502,3 @@ def session_state(view: SessionView, group: int) -> SessionState:
         metadata=metadata,
         metadata_base64=encoded,
     )
-
-
-def _metadata(data: bytes) -> tuple[str, str]:
-    """Return ``(text, "")`` if the metadata is valid UTF-8, and ``("", base64)`` otherwise."""
-    try:
-        return data.decode(), ""
-    except UnicodeDecodeError:
-        return "", base64.b64encode(data).decode()
