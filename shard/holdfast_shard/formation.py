@@ -27,6 +27,7 @@ from holdfast.protocol.levels import NEWEST, OLDEST
 from holdfast.protocol.limits import SLOTS
 from holdfast.protocol.messages import GroupRecord, MetaRecord, NodeRecord, SlotTable
 from holdfast.protocol.tenants import OPERATOR, PLANS, ApiKey, KeyRole, Tenant, TenantState
+from holdfast.protocol.typed import file_text
 from holdfast.servers.formation import FormationError, FormationFile, check_unlike, decode_formation, unreadable
 
 from .machine import META_GROUP, Genesis
@@ -202,7 +203,7 @@ def _formation(read: Callable[[], bytes], place: str) -> Formation:
     except (OSError, DiskError) as error:
         raise unreadable(place, _why(error)) from None
     with suppress(*UNREADABLE):  # decode_formation reports these errors below
-        made = msgspec.json.decode(raw, type=_Versioned)
+        made = msgspec.json.decode(file_text(raw), type=_Versioned)
         if made.version not in (VERSION_OF_LEVEL_1, FORMATION_VERSION):
             known = f"{VERSION_OF_LEVEL_1} and {FORMATION_VERSION}"
             raise FormationError(f"{place} has version {made.version}; this release reads versions {known}")

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import ipaddress
 import shutil
 import signal
 import tempfile
@@ -13,7 +12,7 @@ from typing import Self
 
 from holdfast._transport import confinement
 from holdfast._transport.url import Address
-from holdfast.protocol.addresses import join_address, split_address
+from holdfast.protocol.addresses import join_address, split_address, typed_address
 from holdfast.protocol.errors import HoldfastError
 from holdfast.protocol.tls import CA_VARIABLE, client_context
 
@@ -377,9 +376,6 @@ class LocalCluster:
 def _listening(text: str) -> tuple[str, int]:
     """Parse the listening address into host and port. Raises :class:`ClusterError`."""
     try:
-        host, port = split_address(text, port_min=0)
-        if ":" in host:
-            ipaddress.IPv6Address(host)
-    except ValueError:
-        raise ClusterError(f"--listen must be HOST:PORT, such as 127.0.0.1:8420 or [::1]:8420, got {text!r}") from None
-    return host, port
+        return typed_address(text, port_min=0)
+    except ValueError as error:
+        raise ClusterError(f"--listen must be HOST:PORT, such as 127.0.0.1:8420 or [::1]:8420: {error}") from None
