@@ -937,5 +937,4 @@ def way_to_service(url: str | None, api_key: str | None, timeout: Seconds, tls: 
         address = replace(address, agent="")
     if tls is not None and not address.tls:
         raise InvalidArgument("url must begin with holdfasts:// when tls is passed, got holdfast://")
-    # Resolve the CA file now, so that a forked child or a second connection follows the same file.
-    return address, key, timeout_s, Trust(tls or authority) if address.tls else None
+    return address, key, timeout_s, Trust(authority) if tls is None and authority else tls

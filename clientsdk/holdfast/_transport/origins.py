@@ -8,7 +8,7 @@ from itertools import count
 from typing import TYPE_CHECKING, Any, ClassVar, Final, Protocol
 
 from holdfast._transport.url import Address
-from holdfast.protocol.tls import ClientTls, Trust
+from holdfast.protocol.tls import ClientTls, Trust, trust_of
 
 from . import confinement
 from .confinement import Confinement
@@ -40,6 +40,9 @@ class Origin:
         """Record a call. ``resolve`` returns the connection settings from the call's arguments and the environment."""
         kit = Origin.kit
         self.way = confined(resolve(), confinement.current()) if kit is None else kit.way_of(resolve, timeout_s)
+        if kit is None and self.way[0].tls:
+            # Load the CAs now, so that a forked child follows the same file and inherits its last usable contents.
+            self.way = (*self.way[:3], trust_of(self.way[3]))
         self.telemetry = telemetry
         self.number = next(_numbers)
         self.parts: list[weakref.ref[Any]] = []
