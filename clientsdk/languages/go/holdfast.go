@@ -13,6 +13,7 @@ import (
 	"io"
 	"net/http"
 	"os"
+	"regexp"
 	"strconv"
 	"strings"
 	"sync"
@@ -33,6 +34,32 @@ const (
 // Client finds the service. Empty fields are taken from HOLDFAST_HTTP_URL and HOLDFAST_API_KEY.
 type Client struct {
 	URL, Key string
+}
+
+// What env files and editors leave around a value: whitespace, quotes and a byte-order mark.
+const around = `[\s"'\x60\x{a0}\x{200b}\x{2018}-\x{201f}\x{feff}]*`
+
+var (
+	typedURL = regexp.MustCompile(`(?i)^` + around + `(https?://)(?:[^/@]*@)?([^\s"/?#,@][^\s"?#,]*?)/*` + around + `$`)
+	typedKey = regexp.MustCompile(`^` + around + `(?:[Bb]earer ` + around + `)?([\w-]+)` + around + `$`)
+)
+
+// parsed fills in and cleans the fields. Its errors show neither value, because both may contain a secret.
+func (c Client) parsed() (Client, error) {
+	if c.URL == "" {
+		c.URL = os.Getenv("HOLDFAST_HTTP_URL")
+	}
+	if c.Key == "" {
+		c.Key = os.Getenv("HOLDFAST_API_KEY")
+	}
+	url, key := typedURL.FindStringSubmatch(c.URL), typedKey.FindStringSubmatch(c.Key)
+	if url == nil {
+		return c, errors.New("holdfast: HOLDFAST_HTTP_URL must be the http:// or https:// URL of a router's HTTP port")
+	}
+	if key == nil {
+		return c, errors.New("holdfast: HOLDFAST_API_KEY must be one API key of the form hf_ID_SECRET")
+	}
+	return Client{url[1] + url[2], key[1]}, nil
 }
 
 // Options of a lock.
@@ -100,14 +127,12 @@ func (c Client) WithLock(ctx context.Context, name string, o Options, work func(
 // Hold waits until the lock is held. It retries while the service is unavailable, until ctx ends, at most 15 s longer
 // than o.Wait. If others keep the lock, the error is a *Problem with the Code "lock-timeout".
 func (c Client) Hold(ctx context.Context, name string, o Options) (*Lock, error) {
-	if c.URL == "" {
-		c.URL = os.Getenv("HOLDFAST_HTTP_URL")
+	c, err := c.parsed()
+	if err != nil {
+		return nil, err
 	}
-	if c.Key == "" {
-		c.Key = os.Getenv("HOLDFAST_API_KEY")
-	}
-	if c.URL == "" || c.Key == "" {
-		return nil, errors.New("holdfast: set HOLDFAST_HTTP_URL and HOLDFAST_API_KEY, or URL and Key")
+	if o.TTL != 0 && o.TTL < time.Millisecond {
+		return nil, fmt.Errorf("holdfast: TTL must be a duration such as 30 * time.Second, got %v", o.TTL)
 	}
 	if o.TTL == 0 {
 		o.TTL = 30 * time.Second
@@ -400,7 +425,7 @@ func (s service) post(ctx context.Context, path string, body any, key string) (*
 	if err != nil {
 		return nil, err
 	}
-	request, err := http.NewRequestWithContext(ctx, "POST", strings.TrimRight(s.URL, "/")+path, bytes.NewReader(text))
+	request, err := http.NewRequestWithContext(ctx, "POST", s.URL+path, bytes.NewReader(text))
 	if err != nil {
 		return nil, err
 	}

@@ -76,6 +76,12 @@ public final class Holdfast {
         }
     }
 
+    /** What env files and editors leave around a value: whitespace, quotes and a byte-order mark. */
+    private static final String AROUND = "[\\s\"'`\\xa0\\x{200b}\\x{2018}-\\x{201f}\\x{feff}]*";
+    private static final Pattern TYPED_URL =
+        Pattern.compile("(?i)" + AROUND + "(https?://)(?:[^/@]*@)?([^\\s\"/?#,@][^\\s\"?#,]*?)/*" + AROUND);
+    private static final Pattern TYPED_KEY = Pattern.compile(AROUND + "(?:[Bb]earer " + AROUND + ")?([\\w-]+)" + AROUND);
+
     // With HTTP/2, a hold would be resumed over the connection that has just failed.
     private final HttpClient http = HttpClient.newBuilder().version(HttpClient.Version.HTTP_1_1).build();
     private final String url;
@@ -87,9 +93,17 @@ public final class Holdfast {
     }
 
     public Holdfast(String url, String key) {
-        if (url == null || key == null) throw new IllegalArgumentException("set HOLDFAST_HTTP_URL and HOLDFAST_API_KEY");
-        this.url = url.replaceAll("/+$", "");
-        this.key = key;
+        // The errors show neither value, because both may contain a secret.
+        var typedUrl = TYPED_URL.matcher(url == null ? "" : url);
+        var typedKey = TYPED_KEY.matcher(key == null ? "" : key);
+        if (!typedUrl.matches()) {
+            throw new IllegalArgumentException("HOLDFAST_HTTP_URL must be the http:// or https:// URL of a router's HTTP port");
+        }
+        if (!typedKey.matches()) {
+            throw new IllegalArgumentException("HOLDFAST_API_KEY must be one API key of the form hf_ID_SECRET");
+        }
+        this.url = typedUrl.group(1) + typedUrl.group(2);
+        this.key = typedKey.group(1);
     }
 
     /**

@@ -9,6 +9,11 @@ const DRIFT = 0.01 // the share by which the router shortens the times that it s
 const RELEASE_MS = 2000
 const PULSE_MS = 40_000 // a watch receives something every 15 s, even without news
 
+// What env files and editors leave around a value: whitespace, quotes and a byte-order mark.
+const AROUND = /[\s"'`\u200b\u2018-\u201f]*/.source
+const TYPED_URL = new RegExp(`^${AROUND}(https?://)(?:[^/@]*@)?([^\\s"/?#,@][^\\s"?#,]*?)/*${AROUND}$`, 'i')
+const TYPED_KEY = new RegExp(`^${AROUND}(?:[Bb]earer ${AROUND})?([\\w-]+)${AROUND}$`)
+
 const sleep = (ms) => new Promise((resolve) => setTimeout(resolve, ms))
 const withJitter = (ms) => ms * (1 + Math.random())
 
@@ -43,10 +48,12 @@ export class Holdfast {
   constructor({ url, key, ...unknown } = {}) {
     for (const option of Object.keys(unknown)) throw new TypeError(`an option must be url or key, got ${option}`)
     const { HOLDFAST_HTTP_URL, HOLDFAST_API_KEY } = globalThis.process?.env ?? {}
-    url ??= HOLDFAST_HTTP_URL
-    key ??= HOLDFAST_API_KEY
-    if (!url || !key) throw new TypeError('Holdfast needs a URL and a key: HOLDFAST_HTTP_URL, HOLDFAST_API_KEY')
-    this.#url = new URL(url).href.replace(/\/+$/, '')
+    // The errors show neither value, because both may contain a secret.
+    const [, scheme, rest] = TYPED_URL.exec(url ?? HOLDFAST_HTTP_URL ?? '') ?? []
+    key = TYPED_KEY.exec(key ?? HOLDFAST_API_KEY ?? '')?.[1]
+    if (!rest) throw new TypeError("HOLDFAST_HTTP_URL must be the http:// or https:// URL of a router's HTTP port")
+    if (!key) throw new TypeError('HOLDFAST_API_KEY must be one API key of the form hf_ID_SECRET')
+    this.#url = new URL(scheme + rest).href.replace(/\/+$/, '')
     this.#headers = new Headers({ authorization: `Bearer ${key}`, 'content-type': 'application/json' })
   }
 
@@ -67,11 +74,12 @@ export class Holdfast {
    * have it. `patienceMs`: how much longer to try while the service is unavailable. */
   async lock(name, options = {}) {
     if (typeof options !== 'object') throw new TypeError(`options must be an object, got ${typeof options}`)
-    const { ttlMs = 30_000, waitMs = 0, patienceMs = 15_000, ...unknown } = options
+    const { ttlMs: ttl = 30_000, waitMs = 0, patienceMs = 15_000, ...unknown } = options
     for (const option of Object.keys(unknown)) throw new TypeError(`an option must be ttlMs, waitMs or patienceMs, got ${option}`)
-    for (const [option, value] of Object.entries({ ttlMs, waitMs, patienceMs })) {
+    for (const [option, value] of Object.entries({ ttlMs: ttl, waitMs, patienceMs })) {
       if (!(value >= 0)) throw new TypeError(`${option} must be a number of milliseconds, got ${value}`)
     }
+    const ttlMs = Math.round(Number(ttl)) // It may be a fraction, or a string from the environment.
     const send = this.#send.bind(this)
     const free = now() + Number(waitMs)
     const retries = new Retries(free + Number(patienceMs))

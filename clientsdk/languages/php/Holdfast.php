@@ -38,20 +38,33 @@ final class Client
 {
     private const READS = ['/v1/get', '/v1/check'];
 
+    /** What env files and editors leave around a value: whitespace, quotes and a byte-order mark. */
+    private const AROUND = '[\s"\'`\x{a0}\x{200b}\x{2018}-\x{201f}\x{feff}]*';
+    private const TYPED_URL =
+        '~^' . self::AROUND . '(https?://)(?:[^/@]*@)?([^\s"/?#,@][^\s"?#,]*?)/*' . self::AROUND . '$~iu';
+    private const TYPED_KEY =
+        '~^' . self::AROUND . '(?:[Bb]earer ' . self::AROUND . ')?([A-Za-z0-9_-]+)' . self::AROUND . '$~u';
+
     private readonly string $url;
     private readonly string $key;
 
     /** @param bool $helper whether, on the command line, a helper process keeps each lock: see `Helper` */
     public function __construct(
-        ?string $url = null,
+        #[\SensitiveParameter] ?string $url = null,
         #[\SensitiveParameter] ?string $key = null,
         private readonly bool $helper = true,
     ) {
-        $this->url = rtrim($url ?? (string) getenv('HOLDFAST_HTTP_URL'), '/');
-        $this->key = $key ?? (string) getenv('HOLDFAST_API_KEY');
-        if (!preg_match('~^https?://.~', $this->url) || $this->key === '') {
-            throw new \InvalidArgumentException('Holdfast needs a URL and a key: HOLDFAST_HTTP_URL, HOLDFAST_API_KEY');
+        // The errors show neither value, because both may contain a secret.
+        if (!preg_match(self::TYPED_URL, $url ?? (string) getenv('HOLDFAST_HTTP_URL'), $typedUrl)) {
+            throw new \InvalidArgumentException(
+                "HOLDFAST_HTTP_URL must be the http:// or https:// URL of a router's HTTP port",
+            );
         }
+        if (!preg_match(self::TYPED_KEY, $key ?? (string) getenv('HOLDFAST_API_KEY'), $typedKey)) {
+            throw new \InvalidArgumentException('HOLDFAST_API_KEY must be one API key of the form hf_ID_SECRET');
+        }
+        $this->url = $typedUrl[1] . $typedUrl[2];
+        $this->key = $typedKey[1];
     }
 
     /** Returns what `$work($lock)` does. Throws `LockLost` if the lock was lost before that had ended. */

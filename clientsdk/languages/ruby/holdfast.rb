@@ -64,8 +64,21 @@ class Holdfast
 
   def self.now = Process.clock_gettime(CLOCK)
 
+  # What env files and editors leave around a value: whitespace, quotes and a byte-order mark.
+  AROUND = /[\s"'`\u00a0\u200b\u2018-\u201f\ufeff]*/
+  TYPED_URL = %r{\A#{AROUND}(https?://)(?:[^/@]*@)?([^\s"/?#,@][^\s"?#,]*?)/*#{AROUND}\z}i
+  TYPED_KEY = /\A#{AROUND}(?:[Bb]earer #{AROUND})?([\w-]+)#{AROUND}\z/
+  private_constant :AROUND, :TYPED_URL, :TYPED_KEY
+
   def initialize(url: ENV.fetch('HOLDFAST_HTTP_URL'), key: ENV.fetch('HOLDFAST_API_KEY'))
-    @url = URI(url.chomp('/'))
+    url, key = [url, key].map { |value| String.new(value.to_s, encoding: 'UTF-8').scrub }
+    url = TYPED_URL.match(url)&.captures&.join
+    key = key[TYPED_KEY, 1]
+    # The errors show neither value, because both may contain a secret.
+    raise ArgumentError, "HOLDFAST_HTTP_URL must be the http:// or https:// URL of a router's HTTP port" unless url
+    raise ArgumentError, 'HOLDFAST_API_KEY must be one API key of the form hf_ID_SECRET' unless key
+
+    @url = URI(url)
     @headers = { 'Authorization' => "Bearer #{key}", 'Content-Type' => 'application/json' }
   end
 
@@ -73,6 +86,9 @@ class Holdfast
   # has rescued it. +ttl+: how long the lock outlives a holder that is cut off or killed. +wait+: how long to wait for
   # others to release it. It retries while the service is unavailable, for up to 15 s longer.
   def hold(name, ttl: 30, wait: 0)
+    { ttl:, wait: }.each do |option, value| # A string would be repeated, not multiplied.
+      raise ArgumentError, "#{option} must be a number of seconds, got #{value.inspect}" unless value.is_a?(Numeric)
+    end
     lock = Lock.new(self, name, ttl)
     Thread.handle_interrupt(Lost => :never) do
       Thread.handle_interrupt(Lost => :immediate) do
@@ -86,6 +102,9 @@ class Holdfast
       raise Lost.new(name, lost.reason), cause: lost if lost && (!e || e.equal?(lost))
     end
   end
+
+  # Leaves out the API key, which the default would show in error messages.
+  def inspect = "#<Holdfast #{@url}>"
 
   def post(path, body, headers: {}, read_timeout: nil, open_timeout: UNHEARD, &block) # :nodoc:
     request = Net::HTTP::Post.new(@url.path + path, @headers.merge(headers))

@@ -1,178 +1,226 @@
-# shellcheck shell=sh disable=SC2016,SC2030,SC2031
+# shellcheck shell=sh disable=SC2016,SC3028,SC2030,SC2031
 # Holdfast: locks over HTTP. To be sourced by any POSIX shell on Linux. Needs curl, awk, setsid and timeout.
 #
 #   holdfast_lock NAME [--wait SECONDS] [--ttl SECONDS] -- COMMAND...
 #
 # runs the program COMMAND while it holds the lock, with the fencing token in HOLDFAST_TOKEN, and returns its exit code.
 # 75: others have the lock. 69: the service is unavailable, or refuses. 143: the lock was lost, and COMMAND was stopped.
+#
+# Every variable here begins with _hf_, so that it cannot collide with an exported or read-only one of the caller.
 
 holdfast_lock() ( # a subshell: options, variables and traps are its own
+  set -- "${SHELLOPTS-}" "$@"
   set +aeufC
+  _hf_options=$1
+  shift
   unset IFS
-  # The variables of this file, such as $token, may be in the caller's environment. The job gets the caller's values.
-  _holdfast_exported=$(awk 'BEGIN { for (name in ENVIRON) if (name ~ /^[a-z][a-z_]*$/) print name }')
-  for _holdfast_name in $_holdfast_exported; do eval "_holdfast_saved_$_holdfast_name=\$$_holdfast_name"; done
-  name=$1 wait=0 ttl=30
+  _hf_name=$1 _hf_wait=0 _hf_ttl=30000 # All times are in milliseconds.
   [ $# -eq 0 ] || shift
-  while [ "$1" = --wait ] || [ "$1" = --ttl ]; do
-    case $2 in '' | *[!0-9]*) break ;; esac
-    seconds=${2#"${2%%[!0]*}"} # A leading zero would make it octal.
-    [ ${#seconds} -le 10 ] || seconds=9999999999
-    if [ "$1" = --wait ]; then wait=$((seconds * 1000)); else ttl=$((seconds + 0)); fi
-    shift 2
+  while :; do
+    case $1 in
+      --wait=* | --ttl=*) _hf_option=${1%%=*} _hf_value=${1#*=} ;;
+      --wait | --ttl) _hf_option=$1 _hf_value=$2 && shift ;;
+      *) break ;;
+    esac
+    _holdfast_clean "$_hf_value"
+    case $_hf_value in
+      '' | *[!0-9]*) _holdfast_refuse "$_hf_option must be a whole number of seconds, got '$_hf_value'" ;;
+    esac
+    _hf_value=${_hf_value#"${_hf_value%%[!0]*}"} # A leading zero would make it octal.
+    [ ${#_hf_value} -le 10 ] || _hf_value=9999999999
+    if [ "$_hf_option" = --wait ]; then _hf_wait=$((_hf_value * 1000)); else _hf_ttl=$((_hf_value * 1000)); fi
+    shift
   done
   if [ "$1" != -- ] || [ $# -lt 2 ]; then
     echo 'usage: holdfast_lock NAME [--wait SECONDS] [--ttl SECONDS] -- COMMAND...' >&2
     exit 64
   fi
   shift
-  ttl=$((ttl * 1000)) # All times are in milliseconds from here on.
-  directory=$(mktemp -d) && mkfifo "$directory/messages" "$directory/response" "$directory/lifeline" || exit 69
+  [ "$(printf %s "$_hf_name" | tr -d '\001-\037')" = "$_hf_name" ] ||
+    _holdfast_refuse 'NAME must not contain control characters, such as a line break'
+  if printenv SHELLOPTS >/dev/null; then set -- env "SHELLOPTS=$_hf_options" "$@"; fi # "set" has changed it in bash.
+  _holdfast_settings
+  _hf_directory=$(mktemp -d) || exit 69
+  mkfifo "$_hf_directory/messages" "$_hf_directory/response" "$_hf_directory/lifeline" || exit 69
   # The supervisor waits for one thing only: lines on descriptor 9. It goes on if this shell is killed.
-  exec 9<>"$directory/messages"
+  exec 9<>"$_hf_directory/messages"
   trap 'echo signal >&9' HUP INT TERM
   _holdfast_supervise "$@" &
-  supervisor=$!
+  _hf_supervisor=$!
   while # A signal ends "wait", too.
-    wait "$supervisor"
-    code=$?
-    kill -0 "$supervisor" 2>/dev/null
+    wait "$_hf_supervisor"
+    _hf_code=$?
+    kill -0 "$_hf_supervisor" 2>/dev/null
   do :; done
-  exit "$code"
+  exit "$_hf_code"
 ) 7<&0
 
+# Sets $_hf_url and $_hf_api_key from the environment. The errors show neither value, because both may contain a secret.
+_holdfast_settings() {
+  _holdfast_clean "$HOLDFAST_HTTP_URL"
+  _hf_url=${_hf_value%"${_hf_value##*[!/]}"}
+  case $_hf_url in
+    '' | hf_* | *[[:space:]\"?#,]* | *:) _hf_url='' ;;
+    [Hh][Tt][Tt][Pp]://* | [Hh][Tt][Tt][Pp][Ss]://*) ;;
+    *://*) _hf_url='' ;;
+  esac
+  [ "$_hf_url" ] || _holdfast_refuse "HOLDFAST_HTTP_URL must be the http:// or https:// URL of a router's HTTP port"
+  _holdfast_clean "$HOLDFAST_API_KEY"
+  _holdfast_clean "${_hf_value#[Bb]earer }"
+  _hf_api_key=$_hf_value
+  case $_hf_api_key in
+    '' | *[![:alnum:]_-]*) _holdfast_refuse 'HOLDFAST_API_KEY must be one API key of the form hf_ID_SECRET' ;;
+  esac
+}
+
+# Sets $_hf_value to the argument without the whitespace, quotes and byte-order mark that files leave around it.
+_holdfast_clean() {
+  _hf_value=$1 _hf_before=''
+  _hf_marks=$(printf '\357\273\277 \342\200\213 \302\240 \342\200\230 \342\200\231 \342\200\234 \342\200\235')
+  while [ "$_hf_value" != "$_hf_before" ]; do
+    _hf_before=$_hf_value
+    _hf_value=${_hf_value#[[:space:]]} && _hf_value=${_hf_value%[[:space:]]}
+    for _hf_each in \" \' \` $_hf_marks; do
+      _hf_value=${_hf_value#"$_hf_each"} && _hf_value=${_hf_value%"$_hf_each"}
+    done
+  done
+}
+
+_holdfast_refuse() {
+  printf 'holdfast: %s\n' "$1" >&2
+  exit 64
+}
+
 _holdfast_supervise() {
-  stream=0 curl='' job='' code='' lost='' stopping='' known=''
-  trap 'stopping=1' HUP TERM # If all processes get the signal, as from systemd, the job's end may be reported first.
+  _hf_stream=0 _hf_curl='' _hf_job='' _hf_code='' _hf_lost='' _hf_stopping='' _hf_known=''
+  trap '_hf_stopping=1' HUP TERM # If all processes get the signal, as from systemd, the job's end may be reported first.
   if _holdfast_acquire; then
     _holdfast_start "$@"
     _holdfast_keep
-    if [ -z "$lost" ] || _holdfast_stop; then _holdfast_release; fi
+    if [ -z "$_hf_lost" ] || _holdfast_stop; then _holdfast_release; fi
     _holdfast_close
     echo >&8
   fi
-  rm -rf "$directory"
-  exit "$code"
+  rm -rf "$_hf_directory"
+  exit "$_hf_code"
 }
 
-# Requests the lock until it is granted. Sets $id, $secret and $until, or else $code.
+# Requests the lock until it is granted. Sets $_hf_id, $_hf_secret and $_hf_until, or else $_hf_code.
 _holdfast_acquire() {
-  json=$(printf %s "$name" | sed 's/["\\]/\\&/g')
+  _hf_json=$(printf %s "$_hf_name" | sed 's/["\\]/\\&/g')
   _holdfast_now
-  free=$((now + wait)) pause=100 least=0 mode=', "resumable": true' key=''
-  end=$((free + 15000)) # It retries so much longer while the service is unavailable.
+  _hf_free=$((_hf_now + _hf_wait)) _hf_pause=100 _hf_least=0 _hf_mode=', "resumable": true' _hf_key=''
+  _hf_end=$((_hf_free + 15000)) # It retries so much longer while the service is unavailable.
   while :; do
-    [ "$key" ] || read -r key </proc/sys/kernel/random/uuid
+    [ "$_hf_key" ] || read -r _hf_key </proc/sys/kernel/random/uuid
     _holdfast_now
-    left=$((free - now < least ? least : free - now > 240000 ? 240000 : free - now))
-    _holdfast_open hold "header = Idempotency-Key:$key" -d "{\"name\": \"$json\", \"ttl_ms\": $ttl, \"wait_ms\": $left$mode}"
-    _holdfast_next $((now + left + 5000))
-    after=$((pause + $(od -An -N2 -tu2 /dev/urandom) % pause))
-    if [ "$kind" = granted ]; then
+    _hf_left=$((_hf_free - _hf_now))
+    _hf_left=$((_hf_left < _hf_least ? _hf_least : _hf_left > 240000 ? 240000 : _hf_left))
+    _holdfast_open hold "header = Idempotency-Key:$_hf_key" \
+      -d "{\"name\": \"$_hf_json\", \"ttl_ms\": $_hf_ttl, \"wait_ms\": $_hf_left$_hf_mode}"
+    _holdfast_next $((_hf_now + _hf_left + 5000))
+    _hf_after=$((_hf_pause + $(od -An -N2 -tu2 /dev/urandom) % _hf_pause))
+    if [ "$_hf_kind" = granted ]; then
       # Without a secret the hold cannot be resumed, and hanging up releases it.
-      id=$(_holdfast_field lock_id) secret=$(_holdfast_field secret) token=$(_holdfast_field token) until=0
+      _hf_id=$(_holdfast_field lock_id) _hf_secret=$(_holdfast_field secret)
+      _hf_token=$(_holdfast_field token) _hf_until=0
       _holdfast_extend
-      if [ -z "$secret" ] || [ $((until - now)) -gt $((ttl / 3)) ]; then return 0; fi
+      if [ -z "$_hf_secret" ] || [ $((_hf_until - _hf_now)) -gt $((_hf_ttl / 3)) ]; then return 0; fi
       # The grant took long. A copy of the request gets the same grant, with a fresh count of its time.
-      after=0 data='the grant arrived too late for its TTL'
+      _hf_after=0 _hf_data='the grant arrived too late for its TTL'
     fi
     _holdfast_close
-    case $status in 409) key='' ;; esac # That request has ended.
-    case $kind:$status:$data in
-      signal:*) code=143 && return 1 ;;
-      *:400:*resumable*) if [ "$mode" ]; then mode='' && continue; else break; fi ;; # a router of release 0.4.0
-      *:409:*'"lock-timeout"'*) if [ "$left" -eq 240000 ]; then continue; else break; fi ;;
+    case $_hf_status in 409) _hf_key='' ;; esac # That request has ended.
+    case $_hf_kind:$_hf_status:$_hf_data in
+      signal:*) _hf_code=143 && return 1 ;;
+      *:400:*resumable*) if [ "$_hf_mode" ]; then _hf_mode='' && continue; else break; fi ;; # release 0.4.0
+      *:409:*'"lock-timeout"'*) if [ "$_hf_left" -eq 240000 ]; then continue; else break; fi ;;
       *:409:*'"not-held"'* | *:409:*'"lock-lost"'*) ;;
-      *) case $status in '' | 000 | 200 | 429 | 50[234]) ;; *) break ;; esac ;;
+      *) case $_hf_status in '' | 000 | 200 | 429 | 50[234]) ;; *) break ;; esac ;;
     esac
-    retry_after=$(_holdfast_field retry_after_ms)
-    after=$((after + ${retry_after:-0})) failure=$data
-    [ $((now + after)) -lt "$end" ] || break
-    _holdfast_next $((now + after))
-    [ "$kind" != signal ] || { code=143 && return 1; }
-    pause=$((pause < 3000 ? pause * 2 : pause)) least=1000 # An earlier attempt may still hold the lock.
+    _hf_retry_after=$(_holdfast_field retry_after_ms)
+    _hf_after=$((_hf_after + ${_hf_retry_after:-0})) _hf_failure=$_hf_data
+    [ $((_hf_now + _hf_after)) -lt "$_hf_end" ] || break
+    _holdfast_next $((_hf_now + _hf_after))
+    [ "$_hf_kind" != signal ] || { _hf_code=143 && return 1; }
+    _hf_pause=$((_hf_pause < 3000 ? _hf_pause * 2 : _hf_pause))
+    _hf_least=1000 # An earlier attempt may still hold the lock.
   done
-  echo "holdfast: $name: ${data:-${failure:-no answer (status ${status:-000})}}" >&2
-  case $data in *'"lock-timeout"'*) code=75 ;; *) code=69 ;; esac
+  printf 'holdfast: %s: %s\n' "$_hf_name" "${_hf_data:-${_hf_failure:-no answer (status ${_hf_status:-000})}}" >&2
+  case $_hf_data in *'"lock-timeout"'*) _hf_code=75 ;; *) _hf_code=69 ;; esac
   return 1
 }
 
 # Starts the command in a session of its own, and a watchdog that kills it if the supervisor dies.
 _holdfast_start() {
-  exec 8<>"$directory/lifeline" # It carries the job's process id, and a second line when all is well.
-  mark=HOLDFAST_JOB_${key##*-}
+  exec 8<>"$_hf_directory/lifeline" # It carries the job's process id, and a second line when all is well.
+  _hf_mark=HOLDFAST_JOB_${_hf_key##*-}
   setsid sh -c '{
-    if read -r job && ! read -r _; then
-      kill -s KILL -- "-$job"
+    if read -r _hf_job && ! read -r _hf_rest; then
+      kill -s KILL -- "-$_hf_job"
       kill -s KILL $(grep -lsF "$2=" /proc/[0-9]*/environ | tr -c 0-9 " ")
     fi
     rm -rf "$1"
-  } <&7 &' holdfast "$directory" "$mark" >/dev/null 2>&1 7<"$directory/lifeline" 8>&- 9<&-
-  _holdfast_exec env "$mark=1" "HOLDFAST_TOKEN=$token" setsid sh -c '
+  } <&7 &' holdfast "$_hf_directory" "$_hf_mark" >/dev/null 2>&1 7<"$_hf_directory/lifeline" 8>&- 9<&-
+  # Under bash, use bash: dash would drop exported functions and names such as "app.mode". With -p it reads no BASH_ENV.
+  if [ "$BASH_VERSION" ]; then _hf_shell=$BASH; else _hf_shell='sh'; fi
+  env "$_hf_mark=1" "HOLDFAST_TOKEN=$_hf_token" setsid "$_hf_shell" ${BASH_VERSION:+--norc -p} -c '
     echo $$ >&8
     exec 8>&-
-    _holdfast_messages=$1
+    _hf_messages=$1
     shift
     trap : TERM
     "$@"
-    code=$?
-    echo ended 1<>"$_holdfast_messages"
-    exit "$code"' holdfast "$directory/messages" "$@" <&7 &
-  job=$!
+    _hf_code=$?
+    echo ended 1<>"$_hf_messages"
+    exit "$_hf_code"' holdfast "$_hf_directory/messages" "$@" <&7 7<&- 9<&- &
+  _hf_job=$!
   exec 7<&-
-}
-
-# Becomes a program that has the caller's environment.
-_holdfast_exec() {
-  for _holdfast_name in $_holdfast_exported; do
-    eval "_holdfast_value=\$_holdfast_saved_$_holdfast_name"
-    eval "[ \"\$$_holdfast_name\" = \"\$_holdfast_value\" ] || $_holdfast_name=\$_holdfast_value"
-  done
-  exec "$@" 7<&- 9<&-
 }
 
 # Follows the events until the job has ended or the lock is lost. Resumes the hold when a stream ends or falls behind.
 _holdfast_keep() {
-  notice=$((ttl < 5000 ? ttl / 5 : 1000)) # The job is told so long before the lease ends.
+  _hf_notice=$((_hf_ttl < 5000 ? _hf_ttl / 5 : 1000)) # The job is told so long before the lease ends.
   while :; do
-    if [ "$secret" ] && [ "$now" -ge "$due" ]; then
-      _holdfast_open hold/resume "data = {\"lock_id\":\"$id\",\"secret\":\"$secret\",\"ttl_ms\":$ttl}"
-      due=$((now + (until - now < 1000 ? 500 : until - now > 10000 ? 5000 : (until - now) / 2)))
+    if [ "$_hf_secret" ] && [ "$_hf_now" -ge "$_hf_due" ]; then
+      _holdfast_open hold/resume "data = {\"lock_id\":\"$_hf_id\",\"secret\":\"$_hf_secret\",\"ttl_ms\":$_hf_ttl}"
+      _hf_left=$((_hf_until - _hf_now))
+      _hf_due=$((_hf_now + (_hf_left < 1000 ? 500 : _hf_left > 10000 ? 5000 : _hf_left / 2)))
     fi
-    limit=$((until - notice))
-    if [ "$secret" ] && [ "$due" -lt "$limit" ]; then limit=$due; fi
-    if [ "$code" ] && [ $((now + 100)) -lt "$limit" ]; then limit=$((now + 100)); fi
-    _holdfast_next "$limit"
-    [ "$now" -lt "$until" ] || kind=late
-    case $kind:${secret:+resumable}:$status:$data in
+    _hf_limit=$((_hf_until - _hf_notice))
+    if [ "$_hf_secret" ] && [ "$_hf_due" -lt "$_hf_limit" ]; then _hf_limit=$_hf_due; fi
+    if [ "$_hf_code" ] && [ $((_hf_now + 100)) -lt "$_hf_limit" ]; then _hf_limit=$((_hf_now + 100)); fi
+    _holdfast_next "$_hf_limit"
+    [ "$_hf_now" -lt "$_hf_until" ] || _hf_kind=late
+    case $_hf_kind:${_hf_secret:+resumable}:$_hf_status:$_hf_data in
       kept:*) _holdfast_extend ;;
-      signal:*) stopping=1 && _holdfast_signal TERM CONT ;;
+      signal:*) _hf_stopping=1 && _holdfast_signal TERM CONT ;;
       ended:* | late:* | :*) ;;
-      *:resumable:40[13]:*) lost=${data:-status $status} ;;
+      *:resumable:40[13]:*) _hf_lost=${_hf_data:-status $_hf_status} ;;
       lost:resumable::*'"reason":"left"'* | end:resumable:* | problem:resumable:*)
-        due=$((sent + (ttl < 10000 ? ttl / 15 : 700)))
+        _hf_due=$((_hf_sent + (_hf_ttl < 10000 ? _hf_ttl / 15 : 700)))
         ;;
-      *) lost=${data:-the connection broke} ;;
+      *) _hf_lost=${_hf_data:-the connection broke} ;;
     esac
-    if [ -z "$code" ] && { [ "$kind" = ended ] || ! kill -0 "$job" 2>/dev/null; }; then
-      wait "$job"
-      code=$?
+    if [ -z "$_hf_code" ] && { [ "$_hf_kind" = ended ] || ! kill -0 "$_hf_job" 2>/dev/null; }; then
+      wait "$_hf_job"
+      _hf_code=$?
     fi
-    [ "$now" -lt $((until - notice)) ] || lost=${lost:-no router has answered in time}
-    [ -z "$lost" ] || return
+    [ "$_hf_now" -lt $((_hf_until - _hf_notice)) ] || _hf_lost=${_hf_lost:-no router has answered in time}
+    [ -z "$_hf_lost" ] || return
     # A command that ends by itself may leave a daemon. After a signal the lock is kept until the last process has ended.
-    if [ "$code" ] && { [ -z "$stopping" ] || ! _holdfast_find; }; then return; fi
+    if [ "$_hf_code" ] && { [ -z "$_hf_stopping" ] || ! _holdfast_find; }; then return; fi
   done
 }
 
 # Stops the job after a loss: with TERM, and with KILL a second later or when the lease ends. Fails if a process
 # survives, such as one of another user: then the lock must not pass on before its deadline.
 _holdfast_stop() {
-  echo "holdfast: $name is lost: $lost" >&2
-  code=143 limit=$((now + 1000 < until - 100 ? now + 1000 : until - 100))
+  printf 'holdfast: %s is lost: %s\n' "$_hf_name" "$_hf_lost" >&2
+  _hf_code=143 _hf_limit=$((_hf_now + 1000 < _hf_until - 100 ? _hf_now + 1000 : _hf_until - 100))
   _holdfast_signal TERM CONT
-  while _holdfast_now && [ "$now" -lt "$limit" ] && _holdfast_find; do sleep 0.02; done
-  while _holdfast_signal KILL && _holdfast_now && [ "$now" -lt $((limit + 5000)) ]; do sleep 0.02; done
+  while _holdfast_now && [ "$_hf_now" -lt "$_hf_limit" ] && _holdfast_find; do sleep 0.02; done
+  while _holdfast_signal KILL && _holdfast_now && [ "$_hf_now" -lt $((_hf_limit + 5000)) ]; do sleep 0.02; done
   ! _holdfast_find
 }
 
@@ -180,23 +228,23 @@ _holdfast_stop() {
 _holdfast_signal() {
   _holdfast_find || return
   # shellcheck disable=SC2086
-  for signal; do kill -s "$signal" $known 2>/dev/null; done
+  for _hf_signal; do kill -s "$_hf_signal" $_hf_known 2>/dev/null; done
   return 0
 }
 
-# Sets $known to the living processes of the job: those in its session, those with its mark in their environment, those
-# found before, and all their descendants. Fails if there are none.
+# Sets $_hf_known to the living processes of the job: those in its session, those with its mark in their environment,
+# those found before, and all their descendants. Fails if there are none.
 _holdfast_find() {
   trap '' HUP TERM # A scan that was killed would find nothing.
   # A process may start a child and end during a scan, which then misses both.
   _holdfast_scan || _holdfast_scan
-  trap 'stopping=1' HUP TERM
-  [ "$known" ]
+  trap '_hf_stopping=1' HUP TERM
+  [ "$_hf_known" ]
 }
 
 _holdfast_scan() {
-  marked=$(grep -lsF "$mark=" /proc/[0-9]*/environ | tr -c 0-9 ' ')
-  known=$(cat /proc/[0-9]*/stat 2>/dev/null | awk -v job="$job" -v roots="$known $marked" '
+  _hf_marked=$(grep -lsF "$_hf_mark=" /proc/[0-9]*/environ | tr -c 0-9 ' ')
+  _hf_known=$(cat /proc/[0-9]*/stat 2>/dev/null | awk -v job="$_hf_job" -v roots="$_hf_known $_hf_marked" '
     { pid = $1; sub(/.*\) /, "") }
     # A process whose main thread has ended looks like a zombie, but has more than one thread.
     $1 != "Z" || $18 > 1 { parent[pid] = $2; if ($4 == job || pid == job) found[pid] = 1 }
@@ -208,26 +256,29 @@ _holdfast_scan() {
       } while (more)
       for (pid in found) printf "%s ", pid
     }')
-  [ "$known" ]
+  [ "$_hf_known" ]
 }
 
 # If no attempt succeeds within two seconds, the lock expires.
 _holdfast_release() {
   _holdfast_now
-  end=$((now + 2000))
-  while [ "$now" -lt "$end" ]; do
-    _holdfast_open release "data = {\"lock_id\":\"$id\"${secret:+,\"secret\":\"$secret\"}}"
-    while _holdfast_next "$end" && [ "$kind" ] && [ "$kind" != end ]; do :; done
-    case ${secret:+resumable}:$status in resumable:000 | resumable:429 | resumable:5??) sleep 0.2 ;; *) return ;; esac
+  _hf_end=$((_hf_now + 2000))
+  while [ "$_hf_now" -lt "$_hf_end" ]; do
+    _holdfast_open release "data = {\"lock_id\":\"$_hf_id\"${_hf_secret:+,\"secret\":\"$_hf_secret\"}}"
+    while _holdfast_next "$_hf_end" && [ "$_hf_kind" ] && [ "$_hf_kind" != end ]; do :; done
+    case ${_hf_secret:+resumable}:$_hf_status in
+      resumable:000 | resumable:429 | resumable:5??) sleep 0.2 ;;
+      *) return ;;
+    esac
   done
 }
 
 # Takes over the time in an event. Counted from the request, an event that arrives late does no harm.
 _holdfast_extend() {
-  left=$(_holdfast_field expires_in_ms)
-  if [ "$secret" ]; then left=$((sent + left)); else left=$((now + left)); fi
-  until=$((left > until ? left : until))
-  due=$(((now + until) / 2)) # when to replace the stream
+  _hf_left=$(_holdfast_field expires_in_ms)
+  if [ "$_hf_secret" ]; then _hf_left=$((_hf_sent + _hf_left)); else _hf_left=$((_hf_now + _hf_left)); fi
+  _hf_until=$((_hf_left > _hf_until ? _hf_left : _hf_until))
+  _hf_due=$(((_hf_now + _hf_until) / 2)) # when to replace the stream
 }
 
 # Sends a request in place of the one before. Its events become messages "STREAM KIND DATA", its end "STREAM end BODY".
@@ -235,62 +286,66 @@ _holdfast_extend() {
 _holdfast_open() {
   _holdfast_close
   _holdfast_now
-  sent=$now path=$1 setting=$2
+  _hf_sent=$_hf_now _hf_path=$1 _hf_setting=$2
   shift 2
   (
     trap '' HUP TERM # Only the supervisor hangs up, when the job has stopped.
     # Keys and secrets are not among the arguments, which all users can see.
-    exec curl -sN -K - -w '\nstatus: %{http_code}\n' -H 'Content-Type: application/json' "$@" \
-      "$HOLDFAST_HTTP_URL/v1/$path" <<END
-header = "Authorization: Bearer $HOLDFAST_API_KEY"
-$setting
+    exec curl -gsSN -K - -w '\nstatus: %{http_code}\n' -H 'Content-Type: application/json' "$@" \
+      "$_hf_url/v1/$_hf_path" 2>&1 <<END
+header = "Authorization: Bearer $_hf_api_key"
+$_hf_setting
 END
-  ) >"$directory/response" 7<&- 8>&- 9<&- &
-  curl=$!
+  ) >"$_hf_directory/response" 7<&- 8>&- 9<&- &
+  _hf_curl=$!
   (
     trap '' HUP TERM
-    exec <"$directory/response" >"$directory/messages" 7<&- 8>&- 9<&-
-    body='' status=000
-    while read -r line; do
-      case $line in
-        'event: '*) kind=${line#*: } ;;
-        'data: '*) printf '%s\n' "$stream $kind ${line#*: }" || exit ;;
-        'status: '*) status=${line#*: } ;;
-        '{'*) body=$line ;;
+    exec <"$_hf_directory/response" >"$_hf_directory/messages" 7<&- 8>&- 9<&-
+    _hf_body='' _hf_status=000
+    while read -r _hf_line; do
+      case $_hf_line in
+        'event: '*) _hf_kind=${_hf_line#*: } ;;
+        'data: '*) printf '%s\n' "$_hf_stream $_hf_kind ${_hf_line#*: }" || exit ;;
+        'status: '*) _hf_status=${_hf_line#*: } ;;
+        '{'*) _hf_body=$_hf_line ;;
+        'curl: ('*) _hf_body=${_hf_body:-$_hf_line} ;;
       esac
     done
-    printf '%s\n' "$stream end $status $body"
+    printf '%s\n' "$_hf_stream end $_hf_status $_hf_body"
   ) &
-  relay=$!
+  _hf_relay=$!
 }
 
 # Hangs up. Messages of that stream are ignored from now on.
 _holdfast_close() {
-  if [ "$curl" ]; then
+  if [ "$_hf_curl" ]; then
     # shellcheck disable=SC2086
-    kill -s KILL $curl $relay 2>/dev/null
-    wait "$curl" "$relay" 2>/dev/null
+    kill -s KILL $_hf_curl $_hf_relay 2>/dev/null
+    wait "$_hf_curl" "$_hf_relay" 2>/dev/null
   fi
-  curl='' stream=$((stream + 1))
+  _hf_curl='' _hf_stream=$((_hf_stream + 1))
 }
 
-# Waits for a message until the given time. Sets $kind (empty if none came), $data, $status of a refusal, and $now.
+# Waits for a message until the given time. Sets $_hf_kind (empty if none came), $_hf_data,
+# $_hf_status of a refusal, and $_hf_now.
 _holdfast_next() {
-  kind='' data='' status=''
-  while _holdfast_now && [ "$now" -lt "$1" ]; do
-    slice=$(($1 - now < 5000 ? $1 - now + 1000 : 6000)) # at most 5 s, because timers stand still during sleep
-    message=$(timeout "$((slice / 1000 - 1)).${slice#?}" sh -c 'read -r line; printf %s "$line"' <&9 8>&-)
-    case $message in
-      signal | ended) kind=$message ;;
-      "$stream end "*)
-        wait "$curl" "$relay"
-        data=${message#* end } curl=''
-        kind=end status=${data%% *} data=${data#???} data=${data# }
+  _hf_kind='' _hf_data='' _hf_status=''
+  while _holdfast_now && [ "$_hf_now" -lt "$1" ]; do
+    # Wait for at most 5 s at a time, because timers stand still during sleep.
+    _hf_slice=$(($1 - _hf_now < 5000 ? $1 - _hf_now + 1000 : 6000))
+    _hf_message=$(timeout "$((_hf_slice / 1000 - 1)).${_hf_slice#?}" \
+      sh -c 'read -r line; printf %s "$line"' <&9 8>&-)
+    case $_hf_message in
+      signal | ended) _hf_kind=$_hf_message ;;
+      "$_hf_stream end "*)
+        wait "$_hf_curl" "$_hf_relay"
+        _hf_data=${_hf_message#* end } _hf_curl=''
+        _hf_kind=end _hf_status=${_hf_data%% *} _hf_data=${_hf_data#???} _hf_data=${_hf_data# }
         ;;
-      "$stream "*)
-        message=${message#* }
-        kind=${message%% *} data=${message#* }
-        [ "$kind" != problem ] || status=$(_holdfast_field status)
+      "$_hf_stream "*)
+        _hf_message=${_hf_message#* }
+        _hf_kind=${_hf_message%% *} _hf_data=${_hf_message#* }
+        [ "$_hf_kind" != problem ] || _hf_status=$(_holdfast_field status)
         ;;
       *) continue ;;
     esac
@@ -299,17 +354,17 @@ _holdfast_next() {
   done
 }
 
-# Prints a number or a plain string of the JSON in $data.
+# Prints a number or a plain string of the JSON in $_hf_data.
 _holdfast_field() {
-  case $data in *"\"$1\":"*) ;; *) return ;; esac
-  value=${data#*"\"$1\":"}
-  value=${value# }
-  value=${value#\"}
-  printf %s "${value%%[\",\}]*}"
+  case $_hf_data in *"\"$1\":"*) ;; *) return ;; esac
+  _hf_value=${_hf_data#*"\"$1\":"}
+  _hf_value=${_hf_value# }
+  _hf_value=${_hf_value#\"}
+  printf %s "${_hf_value%%[\",\}]*}"
 }
 
-# Sets $now, by a clock that nobody sets and that runs while the machine sleeps.
+# Sets $_hf_now, by a clock that nobody sets and that runs while the machine sleeps.
 _holdfast_now() {
-  read -r now _ </proc/uptime
-  now=$((${now%.*} * 1000 + 1${now#*.}0 - 1000))
+  read -r _hf_now _hf_rest </proc/uptime
+  _hf_now=$((${_hf_now%.*} * 1000 + 1${_hf_now#*.}0 - 1000))
 }

@@ -53,8 +53,8 @@ def break_lock(cluster: LocalCluster, name: str) -> None:
 class Program:
     """A program that runs with the cluster's environment variables, and is killed with its children at the end."""
 
-    def __init__(self, command: Sequence[str], cluster: LocalCluster, http_url: str = "") -> None:
-        environment = {**os.environ, **cluster.environment}
+    def __init__(self, command: Sequence[str], cluster: LocalCluster, http_url: str = "", **variables: str) -> None:
+        environment = {**os.environ, **cluster.environment, **variables}
         if http_url:
             environment["HOLDFAST_HTTP_URL"] = http_url
         self.process = subprocess.Popen(

@@ -9,6 +9,7 @@ releases the last lock at once and prints ``released``.
 from __future__ import annotations
 
 import json
+import os
 import signal
 import subprocess
 import sys
@@ -74,6 +75,29 @@ def assert_ends(program, cluster, name):
     assert program.process.wait(PATIENCE_S) == 0
     await_free(cluster, name)
     await_free(cluster, f"{name} last")
+
+
+@pytest.mark.parametrize("form", [' "{}"\r\n', "\ufeff'{}' "])
+def test_variables_with_quotes_whitespace_and_final_slashes_are_understood(command, cluster, form):
+    url, key = form.format(f"{cluster.http_url}//"), form.format(cluster.api_key)
+    with Program([*command, "120", "typed"], cluster, url, HOLDFAST_API_KEY=key, LC_ALL="C.UTF-8") as program:
+        program.token()
+        assert program.said() == "released"
+
+
+@pytest.mark.parametrize(
+    ("variable", "form"),
+    [("HOLDFAST_HTTP_URL", "{key}"), ("HOLDFAST_HTTP_URL", "holdfast://{host}"), ("HOLDFAST_API_KEY", "{key}\n{key}")],
+)
+def test_invalid_variable_is_refused_by_name_without_showing_the_key(command, cluster, variable, form):
+    value = form.format(key=cluster.api_key, host=cluster.http_url.removeprefix("http://"))
+    environment = {**os.environ, **cluster.environment, variable: value}
+    done = subprocess.run(
+        [*command, "120", "refused"], env=environment, capture_output=True, text=True, timeout=PATIENCE_S, check=False
+    )
+    assert done.returncode != 0
+    assert f"{variable} must be" in done.stdout + done.stderr
+    assert cluster.api_key[-20:] not in done.stdout + done.stderr
 
 
 def test_lock_survives_a_lost_response_and_a_disconnect_and_is_released_once_broken(command, cluster, name):

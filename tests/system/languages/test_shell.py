@@ -7,6 +7,7 @@ import os
 import shlex
 import shutil
 import signal
+import subprocess
 import sys
 from pathlib import Path
 
@@ -192,3 +193,48 @@ def test_loss_stops_a_process_whose_main_thread_has_ended(cluster):
         finally:
             with contextlib.suppress(ProcessLookupError):
                 os.kill(pid, signal.SIGKILL)
+
+
+def run(cluster, shell, script, **variables):
+    environment = {"PATH": os.environ["PATH"], **cluster.environment, **variables}
+    words = [shell, "-c", f". {CLIENT}\n{script}"]
+    return subprocess.run(words, env=environment, capture_output=True, text=True, timeout=PATIENCE_S, check=False)
+
+
+@needs("curl")
+@pytest.mark.parametrize(
+    ("shell", "setup"),
+    [("sh", "set -a"), ("bash", "my-step() { :; }; export -f my-step; set -eu; export SHELLOPTS; declare -i key=1")],
+)
+def test_job_gets_exactly_the_environment_of_the_caller(cluster, shell, setup):
+    script = f"{setup}; readonly name=a directory=b; env -0; printf '\\1'; holdfast_lock exact -- env -0"
+    done = run(cluster, shell, script, end="line\n", HOLDFAST_HTTP_URL=f"{cluster.http_url}/", **{"app.mode": "1"})
+    before, after = (set(part.split("\0")) for part in done.stdout.split("\1"))
+    changed = {each.partition("=")[0].partition("_JOB_")[0] for each in before ^ after}
+    assert changed - {"_", "SHLVL"} == {"HOLDFAST_TOKEN", "HOLDFAST"}, done.stderr
+
+
+@needs("curl")
+@pytest.mark.parametrize(("option", "ttl_ms"), [("--ttl 030", 30_000), ("--ttl=08", 8000), ("--ttl '\"9\"\r'", 9000)])
+def test_seconds_are_decimal(cluster, tmp_path, option, ttl_ms):
+    (tmp_path / "curl").write_text(f'#!/bin/sh\necho "$@" >>{tmp_path}/arguments\nexec {shutil.which("curl")} "$@"\n')
+    (tmp_path / "curl").chmod(0o755)
+    assert (
+        run(cluster, "sh", f"PATH={tmp_path}:$PATH; holdfast_lock decimal {option} --wait 09 -- true").returncode == 0
+    )
+    assert f'"ttl_ms": {ttl_ms},' in (tmp_path / "arguments").read_text()
+
+
+@needs("curl")
+@pytest.mark.parametrize(
+    ("arguments", "code", "words"),
+    [
+        ("a --ttl 1.5", 64, "--ttl must be a whole number of seconds, got '1.5'"),
+        ("a --wait 5m", 64, "--wait must be a whole number of seconds, got '5m'"),
+        ("'a\n'", 64, "control characters"),
+        (r"'C:\new\cache' --ttl 99999999999", 69, r"holdfast: C:\new\cache: {"),
+    ],
+)
+def test_invalid_argument_is_refused_with_its_cause(cluster, arguments, code, words):
+    done = run(cluster, "sh", f"holdfast_lock {arguments} -- true")
+    assert (done.returncode, words in done.stderr) == (code, True), done.stderr
