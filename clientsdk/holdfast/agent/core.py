@@ -59,12 +59,13 @@ from holdfast.protocol.names import check_name
 
 from .key_client import Outlet, Reply, Upstream
 from .locks import DETACHED_MS, AdoptedLock, HeldLock, Holder, OwnLock
+from .pending import PendingByGroup
 from .reads import get
 from .saved import SavedProcess
 from .tracing import Tracer, context_in, with_hop
 
 REQUESTS_MAX: Final = 10_000
-"""The maximum number of locks that one process may wait for at a time."""
+"""The maximum number of locks that one process may wait for at a time in one shard group."""
 CANCELLED_MAX: Final = 1_000
 """The maximum number of early CANCELs remembered per process. A CANCEL is early if it arrives before its ACQUIRE."""
 CLAIM_WAIT_MS: Final = 250.0
@@ -161,6 +162,7 @@ class Process(Holder):
         """The earlier clients with the same process id that still held locks when this client connected."""
         self._reconnects = False
         self.outlets: dict[Outlet, None] = {}
+        self._asked_by_group = PendingByGroup()
         self._cancelled: dict[int, None] = {}
         self._latest: dict[Outlet, int] = {}
         """The number of the last request received on each connection."""
@@ -349,7 +351,10 @@ class Process(Holder):
         if asked.id in self.asked:
             raise InvalidArgument(f"id {asked.id} is in use: each ACQUIRE of a process needs a unique id")
         if len(self.asked) >= REQUESTS_MAX:
-            raise Overloaded(f"too many pending acquires for this process (limit: {REQUESTS_MAX})", 1000)
+            pending = (lock.name for lock in self.asked.values())
+            if not self._asked_by_group.admit(self.upstream.core, asked.name, pending, REQUESTS_MAX):
+                text = f"too many pending acquires for this process in one group (limit: {REQUESTS_MAX})"
+                raise Overloaded(text, 1000)
         self.upstream.check_acquire(asked.name, asked.options)
         for predecessor in self.predecessors:
             predecessor._yield_to_successor(asked.name, self.upstream.core.tenant)

@@ -19,6 +19,7 @@ from holdfast.protocol.frames import Kind, Options, encode
 from holdfast.protocol.messages import Msg, Welcome
 
 from .idle import IdleLocks
+from .pending import PendingByGroup
 from .saved import SavedKey, SavedRelease
 from .tracing import OpenSpan
 
@@ -54,8 +55,9 @@ class Upstream:
         self.cache = NegativeCache(core)
         self.refusal: HoldfastError | None = None
         """The error with which the service rejects the API key, if it does."""
-        self.reads: set[Reply] = set()
-        """The reads that are waiting for the service."""
+        self.reads: dict[Reply, str] = {}
+        """The reads that are waiting for the service, each with its lock name."""
+        self.reads_by_group = PendingByGroup()
         self.adopted: set[tuple[str, int]] = set()
         """The name and token of each lock that a process has reclaimed from a previous agent."""
         self._releases: dict[SavedRelease, None] = {}

@@ -17,7 +17,7 @@ from holdfast.protocol.frames import Kind, LockView, Status, encode
 from .key_client import Reply
 
 READS_MAX: Final = 10_000
-"""The maximum number of reads per API key that may wait for the service at a time."""
+"""The maximum number of reads per API key and shard group that may wait for the service at a time."""
 
 
 def get(name: str, reply: Reply) -> None:
@@ -29,10 +29,11 @@ def get(name: str, reply: Reply) -> None:
         upstream.events["cache_reads.hit"] += 1
         _show(reply, LockView(name, 0, 0, []))
         return
-    if len(upstream.reads) >= READS_MAX:
-        raise Overloaded(f"too many pending reads for this API key (limit: {READS_MAX})", 1000)
+    reads = upstream.reads
+    if len(reads) >= READS_MAX and not upstream.reads_by_group.admit(upstream.core, name, reads.values(), READS_MAX):
+        raise Overloaded(f"too many pending reads for this API key in one group (limit: {READS_MAX})", 1000)
     upstream.events["cache_reads.miss"] += 1
-    upstream.reads.add(reply)
+    reads[reply] = name
     # An idle lock does not prove that the name is free, because it can be broken while this agent is disconnected. It
     # would also prevent the service from granting a cache entry.
     upstream.idle.release(name)
@@ -40,7 +41,7 @@ def get(name: str, reply: Reply) -> None:
 
 
 def _show(reply: Reply, view: object) -> None:
-    reply.upstream.reads.discard(reply)
+    reply.upstream.reads.pop(reply, None)
     reply.outlet.send(AgentMsg.SEEN, 0, reply.number, encode(view))
 
 
@@ -53,7 +54,7 @@ class _Read(Nobody):
         return self._reply not in self._reply.upstream.reads
 
     def set_exception(self, exception: BaseException, /) -> None:
-        self._reply.upstream.reads.discard(self._reply)
+        self._reply.upstream.reads.pop(self._reply, None)
         self._reply.set_exception(exception)
 
 

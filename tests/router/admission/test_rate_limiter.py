@@ -184,3 +184,24 @@ def test_deleted_tenant_is_counted_only_in_the_totals() -> None:
     tenants.limiter.forget([1, 7])
     assert set(tenants.limiter.counts) == {2}
     assert tenants.limiter.status() == before
+
+
+def test_operations_in_flight_to_one_group_do_not_count_in_another() -> None:
+    limiter = Tenants(in_flight=30).limiter
+    assert limiter.ask(1, 30, 1) is None
+    denied = limiter.ask(1, 1, 1)
+    assert isinstance(denied, Denied)
+    assert denied.quota == IN_FLIGHT
+    assert limiter.ask(1, 30, 2) is None
+
+
+def test_unpaid_operations_are_limited_in_flight_and_cost_nothing_until_charged() -> None:
+    limiter = Tenants(in_flight=30, held=40, waiters=5, sessions=5).limiter
+    assert limiter.admit_unpaid(1, 30, 1, priority=False)
+    assert not limiter.admit_unpaid(1, 1, 1, priority=False)
+    assert limiter.admit_unpaid(1, 19, 1, priority=True)
+    assert limiter.admit_unpaid(1, 1, 1, priority=True)
+    assert not limiter.admit_unpaid(1, 1, 1, priority=True)
+    assert limiter.rate_limit_status(1).remaining == 200
+    limiter.charge_unpaid(1, 50)
+    assert limiter.rate_limit_status(1).remaining == 150
