@@ -9,17 +9,14 @@ from collections.abc import Callable
 from importlib import resources
 from typing import Final
 
-from redis.asyncio import Redis
-from redis.asyncio.retry import Retry
-from redis.backoff import NoBackoff
-from redis.exceptions import AuthenticationError, NoScriptError, RedisError, ResponseError
+from redis.exceptions import AuthenticationError, RedisError, ResponseError, TryAgainError
 
 from holdfast.protocol.tenants import Quotas
 
-from . import RedisUrlUnusable
 from .decision import Decided, Decision, Later, RateLimitStatus
 from .limiter import LocalLimiter
 from .rate_tokens import Granted, RateTokenCache, Row
+from .redis_script import RedisScript
 
 ANSWER_S_MAX: Final = 0.1
 """The maximum time for which a batch waits for Redis before the local limiter decides instead."""
@@ -49,22 +46,12 @@ class RedisBuckets:
 
     def __init__(self, url: str, cluster: str, local: LocalLimiter, clock: Callable[[], float]) -> None:
         """Create the limiter without connecting yet. Raise :class:`RedisUrlUnusable` if ``url`` is invalid."""
-        try:
-            # This class applies the timeouts, because redis-py sometimes swallows a cancellation when it uses its own.
-            self._redis = Redis.from_url(url, retry=Retry(NoBackoff(), 0), protocol=2, socket_timeout=None)
-        except ValueError:  # The original message may contain the password.
-            raise RedisUrlUnusable(
-                "HOLDFAST_REDIS_URL must be a Redis URL: use redis://[[USER]:PASSWORD@]HOST[:PORT][/DB], the same with "
-                "rediss:// for TLS, or unix://PATH"
-            ) from None
-        where = self._redis.connection_pool.connection_kwargs
-        self._address = str(where.get("path") or f"{where.get('host', 'localhost')}:{where.get('port', 6379)}")
+        self._script = RedisScript(url, _SCRIPT, clock)
         # The braces put all keys into one Redis Cluster slot, which a script requires.
         self._prefix = f"holdfast:{{{cluster}}}:rate:"
         self._clock = clock
         self._local = local
         self._tokens = RateTokenCache(clock, self._estimate, self._learned, self._wake_up)
-        self._sha = ""
         self._wake = asyncio.Event()
         self._task: asyncio.Task[None] | None = None
         self.shared = False
@@ -177,29 +164,27 @@ class RedisBuckets:
         ]
         self.calls += 1
         try:
-            if not self._sha:
-                raise NoScriptError
-            answer = await self._redis.evalsha(self._sha, len(keys), *keys, *arguments)
-        except NoScriptError:
-            # Redis was restarted, or the script has not been loaded yet.
-            self._sha = str(await self._redis.script_load(_SCRIPT))
-            answer = await self._redis.evalsha(self._sha, len(keys), *keys, *arguments)
+            answer = await self._script.run(keys, arguments)
+        except TryAgainError:
+            if len(rows) == 1:
+                raise
+            # A Redis Cluster is moving the slot, and these keys are on two members.
+            return [granted for row in rows for granted in await self._call([row])]
         if len(answer) != 3 * len(rows):
             raise ResponseError("Redis sent a response of the wrong length")
         return [Granted(answer[at], answer[at + 1] / 1000, answer[at + 2] / 1000) for at in range(0, len(answer), 3)]
 
     async def _hang_up(self) -> None:
-        """Close the connection, so that a late response is not mistaken for the response to the next call."""
         with contextlib.suppress(RedisError, OSError):  # This includes TimeoutError.
             async with asyncio.timeout(HANG_UP_S_MAX):
-                await self._redis.connection_pool.disconnect()
+                await self._script.hang_up()
 
     # Switching between Redis and the local limiter.
 
     def _share(self) -> None:
         self.shared = True
         self._tokens.reopen([(tenant, quotas, self._estimate(tenant, quotas)) for tenant, quotas in self._local.used()])
-        log.info("rates are shared with all routers through Redis", extra={"redis": self._address})
+        log.info("rates are shared with all routers through Redis", extra={"redis": self._script.address})
 
     def _fall_back(self, error: Exception) -> None:
         if self.shared or not self.fallbacks:
@@ -211,7 +196,7 @@ class RedisBuckets:
             self._logged.add(trouble)
             log.warning(
                 f"Redis {trouble}: until it does, tenants have this router's even share of their rates",
-                extra={"redis": self._address, "why": str(error) or f"no response within {ANSWER_S_MAX:g} s"},
+                extra={"redis": self._script.address, "why": str(error) or f"no response within {ANSWER_S_MAX:g} s"},
             )
         self._decide_locally()
 

@@ -16,6 +16,7 @@ from random import Random
 import pytest
 import trustme
 from redis import Redis
+from redis.asyncio import ConnectionPool
 
 from holdfast.protocol.tenants import Quotas
 from holdfast_router.admission import RedisUrlUnusable, redis_buckets
@@ -297,16 +298,15 @@ async def test_hanging_disconnect_does_not_block_reconnection(
 ) -> None:
     """A TLS connection hangs in this way when its peer stops responding."""
     async with routers_of(server) as (router,):
-        pool = router._redis.connection_pool
         closing = 0
 
-        async def closes_never() -> None:
+        async def closes_never(pool: ConnectionPool) -> None:
             nonlocal closing
             closing += 1
             await asyncio.Event().wait()
 
         with monkeypatch.context() as patch:
-            patch.setattr(pool, "disconnect", closes_never)
+            patch.setattr(ConnectionPool, "disconnect", closes_never)
             server.freeze()
             assert await ask(router, 1) is None
             server.thaw()
@@ -371,9 +371,8 @@ async def test_malformed_redis_response_falls_back_to_local_share(
 ) -> None:
     async with routers_of(server) as (router,):
         with monkeypatch.context() as patch:
-            patch.setattr(redis_buckets, "_SCRIPT", script)
             with Redis.from_url(server.url) as client:
-                client.script_flush()
+                patch.setattr(router._script, "_sha", client.script_load(script))
             async with asyncio.timeout(10):
                 assert await ask(router, 1) is None
             assert not router.shared
