@@ -2,15 +2,16 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Final, NamedTuple
 
-from holdfast.protocol.frames import FIRST_READ, Kind
+from holdfast.protocol.frames import FIRST_READ, Kind, MarkKind
 
 
 class _Treatment(NamedTuple):
     needs_meta: bool = False
-    """Whether the operation is rejected while the router cannot reach the meta group. This is false for the operations
-    that lock holders need."""
+    """Whether the operation is new work, which is rejected while the router cannot reach the meta group. This is false
+    for the operations that lock holders need, including REGISTER, which precedes a process's first write to a group."""
     names_prefix: bool = False
     """Whether the operation takes a name prefix instead of a lock name. A prefix does not map to a slot."""
     looks_at_many: bool = False
@@ -20,7 +21,7 @@ class _Treatment(NamedTuple):
 
 
 _KINDS: Final = {
-    Kind.REGISTER: _Treatment(needs_meta=True),
+    Kind.REGISTER: _Treatment(),
     Kind.OPEN: _Treatment(needs_meta=True),
     Kind.ACQUIRE: _Treatment(needs_meta=True),
     Kind.RELEASE: _Treatment(),
@@ -34,7 +35,7 @@ _KINDS: Final = {
     Kind.WITHDRAW: _Treatment(),
     Kind.UNMARK: _Treatment(needs_meta=True),
     Kind.CLAIM: _Treatment(needs_meta=True, names_prefix=True),
-    Kind.PROCLAIM: _Treatment(needs_meta=True),
+    Kind.PROCLAIM: _Treatment(),
     Kind.FINISH: _Treatment(),
     Kind.SEAL: _Treatment(),
     Kind.GET: _Treatment(),
@@ -51,7 +52,18 @@ _KINDS: Final = {
 # These sets are byte strings because batches store their operation kinds as bytes.
 WRITES: Final = bytes(kind for kind in _KINDS if kind < FIRST_READ)
 READS: Final = bytes(kind for kind in _KINDS if kind >= FIRST_READ)
-WITHOUT_META: Final = bytes(kind for kind, treatment in _KINDS.items() if not treatment.needs_meta)
+_WITHOUT_META: Final = bytes(kind for kind, treatment in _KINDS.items() if not treatment.needs_meta)
 NAMING_PREFIX: Final = bytes(kind for kind, treatment in _KINDS.items() if treatment.names_prefix)
 LOOKING_AT_MANY: Final = bytes(kind for kind, treatment in _KINDS.items() if treatment.looks_at_many)
 PRIVATE_READS: Final = bytes(kind for kind, treatment in _KINDS.items() if treatment.is_private)
+
+
+def has_new_work(kinds: bytes, leases: Sequence[int]) -> bool:
+    """Return whether a batch with these columns needs the meta group.
+
+    The mark of a time window does not, because it is how a holder records a finished run without FINISH.
+    """
+    return any(
+        kind not in _WITHOUT_META and (kind, lease) != (Kind.MARK, MarkKind.WINDOW)
+        for kind, lease in zip(kinds, leases, strict=False)
+    )

@@ -77,7 +77,7 @@ class Router:
         Args:
             formation: The cluster's id, secret and node addresses.
             tls: The certificates for connections to nodes.
-            meta_silence_s: How long the router keeps accepting new callers without a message from the meta group.
+            meta_silence_s: How long the router keeps accepting new work without a message from the meta group.
             draw: Returns the given number of random bytes.
             redis_url: The Redis server through which routers share rate limits. Without Redis, each router admits an
                 equal share.
@@ -207,6 +207,7 @@ class Router:
         return ClientListener(
             directory=self.directory,
             alone=lambda: self._alone,
+            serves_holders=lambda: self.ready,
             signing_key_of=partial(signing_key, formation.secret),
             roles=self._groups.roles,
             on_batch=self._requests.on_batch,
@@ -247,7 +248,7 @@ class Router:
         A group without a leader affects all routers alike. Taking them out of service for that reason would harm the
         clients whose locks are in other groups.
         """
-        return self.directory.record is not None and any(self._groups.leaders.values())
+        return self.directory.is_confirmed and any(self._groups.leaders.values())
 
     @property
     def is_whole(self) -> bool:

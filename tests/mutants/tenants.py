@@ -42,6 +42,7 @@ def _forgets_what_it_made(self: Tenancy, change: Change, version: int) -> tuple[
 
 def _believes_itself_fresh(self: Directory, beat: Beat) -> None:
     """Treat the directory as up to date even if it has missed a change."""
+    self.is_confirmed = True
     self.fresh_until = self._clock() + self.silence_s
 
 

@@ -19,8 +19,9 @@ from holdfast.protocol.frames import Kind, OperationBatch, Options, Status, deco
 from holdfast.protocol.limits import (
     ANSWERS_PER_CLIENT_MAX,
     DEADLINE_MS_MAX,
+    OPERATIONS_PER_BATCH_MAX,
 )
-from holdfast.protocol.messages import Msg, Refusal, Request
+from holdfast.protocol.messages import NO_NEW_WORK, Msg, Refusal, Request
 from holdfast.protocol.tracing import encode_traced_request
 
 from .batch import NOBODY, RELEASE, Batch, Caller
@@ -448,10 +449,19 @@ class ReadChannel:
             if batch.idle and not batch.maybe:
                 self._abandon(batch, self._deadline_error(batch))
                 return
+            if refusal == NO_NEW_WORK and (batch.idle or (self._is_crowded() and not batch.maybe)):
+                # The batch would hold back the watermark, and with it the keepalives, until the meta group returns.
+                # If it is idle and may have been applied, its acquires have been cancelled.
+                self._abandon(batch, refusal.error())
+                return
         pause_ms = min(RETRY_MS * 2 ** min(batch.attempts, 10), RETRY_MS_MAX)
         pause_ms = refusal.retry_after_ms + pause_ms * self._runtime.rng.random()
         now_ms = self._runtime.clock()
         self._send_at(batch, now_ms + max(pause_ms, self._retries.spend(now_ms)))
+
+    def _is_crowded(self) -> bool:
+        """Return whether so many sequence numbers are in use that the next batch may have to wait."""
+        return False
 
     def _send_at(self, batch: Batch, due_ms: float) -> None:
         batch.resend_ms = due_ms
@@ -674,6 +684,9 @@ class WriteChannel(ReadChannel):
         if self._parts:
             watermark = min(watermark, *(part.seqs[0] for part in self._parts))
         return min(watermark, *self._pinned) if self._pinned else watermark
+
+    def _is_crowded(self) -> bool:
+        return self.next_seq + OPERATIONS_PER_BATCH_MAX > self.watermark + ANSWERS_PER_CLIENT_MAX
 
     def pin(self, seq: int) -> None:
         self._pinned[seq] = None

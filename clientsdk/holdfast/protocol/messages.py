@@ -141,6 +141,12 @@ class Refusal(Struct, array_like=True):
         return error_of(self.code, self.message, self.retry_after_ms, self.quota, self.limit)
 
 
+NO_NEW_WORK = Refusal(
+    Code.UNAVAILABLE, "this router has lost the meta group and accepts no new work: try another router"
+)
+"""The rejection of new work by a router that has not heard from the meta group. SDKs compare rejections with it."""
+
+
 class Request(Struct, array_like=True, gc=False):
     """A batch that an SDK sends to a router, with the time left until the caller's deadline."""
 
@@ -207,6 +213,10 @@ class MetaDelta(Struct, array_like=True, frozen=True):
     nodes: tuple[NodeRecord, ...] | None = None
     groups: tuple[GroupRecord, ...] | None = None
     table: SlotTable | None = None
+    confirmed: bool = False
+    """Whether the sender has followed a leader of the meta group since it started. Until then it has only its last
+    snapshot, in which revoked keys may still be valid. A follower repeats this every second in a delta without
+    changes, which routers of earlier releases ignore."""
 
 
 class Beat(Struct, array_like=True, frozen=True):

@@ -1,8 +1,10 @@
 """The router's copy of the meta group's state: tenants, API keys, nodes, groups and the slot table.
 
-Only messages from the meta group's leader keep the copy fresh. After ``silence_s`` without a message, the router may
-have missed the revocation of a key. It then accepts no new callers and no new acquires, but still serves the operations
-that holders need.
+Only messages from the meta group's leader keep the copy *fresh*. After ``silence_s`` without a message, the router may
+have missed the revocation of a key. It then accepts no new work, but still serves the operations that holders need.
+
+A router that starts while the meta group has no leader gets its copy from a follower. It serves holders only once that
+copy is *confirmed*, because a follower that has restarted too has only its last snapshot.
 """
 
 from __future__ import annotations
@@ -10,6 +12,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
+from collections import OrderedDict
 from collections.abc import Callable, Collection, Mapping
 
 import msgspec
@@ -24,8 +27,8 @@ from holdfast.protocol.errors import (
     Unavailable,
 )
 from holdfast.protocol.keys import DIGEST_BYTES, SALT_BYTES, SECRET_CHARS, is_secret_of, split_key
-from holdfast.protocol.limits import FAILED_LOGINS_BURST, META_SILENCE_S
-from holdfast.protocol.messages import Beat, MetaDelta, MetaRecord
+from holdfast.protocol.limits import FAILED_LOGINS_BURST, KEYS_MAX, META_SILENCE_S
+from holdfast.protocol.messages import NO_NEW_WORK, Beat, MetaDelta, MetaRecord
 from holdfast.protocol.tenants import OPERATOR, ApiKey, KeyRole, Principal, Quotas, Tenant, TenantState
 from holdfast.servers.connections import FailedLogins
 
@@ -36,6 +39,7 @@ replace = msgspec.structs.replace
 _DUMMY_KEY = ApiKey("", "", KeyRole.READ, "", bytes(SALT_BYTES), bytes(DIGEST_BYTES), 0)
 _ZERO_QUOTAS = Quotas(0, 0, 0, 0, 0, 0, 0, 0, 0)
 _NO_SECRET = "-" * SECRET_CHARS
+_NOT_REACHED = "this router has not reached the meta group yet: try another router"
 
 Gone = Mapping[str, HoldfastError]
 """A mapping from the id of each API key that has become invalid to the reason."""
@@ -60,6 +64,10 @@ class Directory:
         self.fresh_until = -math.inf
         """The time on ``clock`` at which the router's copy of the meta group's state becomes stale, unless another
         heartbeat arrives first."""
+        self.is_confirmed = False
+        """Whether the copy has come from a leader of the meta group, or from a replica that has followed one."""
+        self._replica_until = -math.inf
+        """The time until which a replica of the meta group counts as connected, so that new keys would arrive."""
         self.record: MetaRecord | None = None
         """The meta group's latest state, without the tenants."""
         self.routers = 1
@@ -70,6 +78,8 @@ class Directory:
         self.meters = Meters(clock)
         self._by_id: dict[str, Tenant] = {}
         self._keys: dict[str, tuple[Tenant, ApiKey]] = {}
+        self._revoked: OrderedDict[str, None] = OrderedDict()
+        """The ids of the last ``KEYS_MAX`` keys that this router has seen revoked."""
         self._failed_logins = FailedLogins(clock)
         self._on_gone: list[Callable[[Gone], None]] = []
         self._waiting: list[tuple[int, asyncio.Future[None]]] = []
@@ -89,6 +99,8 @@ class Directory:
 
     def follow(self, delta: MetaDelta) -> bool:
         """Apply an incremental update if it follows on from the current version. Return whether it was applied."""
+        if delta.confirmed:
+            self._confirm(delta.version)
         if self.record is None or not delta.base <= self.record.version < delta.version:
             return False
         update = {"nodes": delta.nodes, "groups": delta.groups, "table": delta.table}
@@ -97,9 +109,17 @@ class Directory:
         return True
 
     def beat(self, beat: Beat) -> None:
-        if self.record is not None and self.record.version >= beat.version:
-            self.fresh_until = self._clock() + self.silence_s
+        if self._confirm(beat.version):
+            self.fresh_until = self._replica_until
             self.routers = max(beat.routers, 1)
+
+    def _confirm(self, version: int) -> bool:
+        """Record that a replica has confirmed ``version``. Return False if the copy is older than that."""
+        if self.record is None or self.record.version < version:
+            return False
+        self.is_confirmed = True
+        self._replica_until = self._clock() + self.silence_s
+        return True
 
     def _put(self, record: MetaRecord, changed: Collection[Tenant], deleted: Collection[int]) -> None:
         """Store an update. Only changed and deleted tenants are processed, because there may be many tenants."""
@@ -118,6 +138,9 @@ class Directory:
             self.quotas[tenant.number] = tenant.quotas
             self._keys.update((key.id, (tenant, key)) for key in tenant.keys)
         gone = {key.id: error for tenant, key in before if (error := self._why_gone(tenant, key)) is not None}
+        self._revoked.update((number, None) for number in gone if number not in self._keys)
+        while len(self._revoked) > KEYS_MAX:
+            self._revoked.popitem(last=False)
         for version, waiting in [entry for entry in self._waiting if entry[0] <= record.version]:
             self._waiting.remove((version, waiting))
             if not waiting.done():
@@ -174,7 +197,7 @@ class Directory:
         """Raise :class:`Unavailable` if the router's copy of the meta group's state is stale. No new work may be
         admitted then."""
         if not self.is_fresh:
-            raise Unavailable("this router has lost the meta group and accepts no new work: try another router")
+            raise NO_NEW_WORK.error()
 
     def named(self, text: str) -> Tenant | None:
         """Return the tenant with the given human-readable id, or None."""
@@ -199,7 +222,8 @@ class Directory:
             Unauthenticated: The key is invalid.
             Forbidden: The key's tenant is suspended.
             Throttled: The key is invalid, and too many invalid keys came from ``address``.
-            Unavailable: This router has not received the keys yet.
+            Unavailable: This router has not received the keys yet, or the key may have been created since the router
+                lost all replicas of the meta group.
         """
         self._check_known()
         parts = split_key(text)
@@ -209,6 +233,8 @@ class Directory:
         if found is None or not right:
             if address:
                 self._note_failure(address)
+            if parts is not None and self._clock() >= self._replica_until and number not in self._revoked:
+                raise Unavailable("this router has lost the meta group and cannot verify this key: try another router")
             raise Unauthenticated("this API key is unknown: set HOLDFAST_API_KEY to a key of this cluster")
         principal = self.principal(number)
         if address:
@@ -228,6 +254,9 @@ class Directory:
         if found is None:
             raise Unauthenticated("this API key was revoked")
         tenant, key = found
+        # The operator needs the status and the metrics most when no node has found a leader.
+        if not self.is_confirmed and tenant.number != OPERATOR:
+            raise Unavailable(_NOT_REACHED)
         if tenant.state != TenantState.ACTIVE:
             raise _suspended(tenant)
         return Principal(tenant.number, key.id, KeyRole(key.role), key.prefix)
@@ -245,7 +274,7 @@ class Directory:
 
     def _check_known(self) -> None:
         if self.record is None:
-            raise Unavailable("this router has not reached the meta group yet: try another router")
+            raise Unavailable(_NOT_REACHED)
 
     def _note_failure(self, address: str) -> None:
         """Count a failed login, or raise :class:`Throttled` if the address has had too many."""

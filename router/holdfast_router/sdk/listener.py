@@ -12,7 +12,17 @@ from typing import Final
 import msgspec
 
 from holdfast.protocol.errors import Code, HoldfastError, Unauthenticated
-from holdfast.protocol.frames import EACH_CALLER, Answers, Event, Status, decode_answers, decode_events, encode
+from holdfast.protocol.frames import (
+    EACH_CALLER,
+    PRIORITY,
+    UNREADABLE,
+    Answers,
+    Event,
+    Status,
+    decode_answers,
+    decode_events,
+    encode,
+)
 from holdfast.protocol.limits import (
     BATCH_BYTES_MAX,
     HELLO_BYTES_MAX,
@@ -21,6 +31,7 @@ from holdfast.protocol.limits import (
     UNSENT_BYTES_MAX,
 )
 from holdfast.protocol.messages import (
+    NO_NEW_WORK,
     GroupRole,
     Hello,
     Msg,
@@ -32,14 +43,21 @@ from holdfast.protocol.messages import (
 from holdfast.protocol.stream import Connection
 from holdfast.protocol.tenants import OPERATOR, Principal
 from holdfast.protocol.tls import Certificates
+from holdfast.protocol.tracing import decode_traced_request
 from holdfast.servers.connections import Acceptor, NewConnections, host_of
 
-from ..dispatch.records import PendingBatch
+from ..dispatch.records import PendingBatch, decode_leases
 from ..meta.directory import Directory, Gone
+from ..operation_kinds import has_new_work
 from .connection import ClientConnection, attribution
 
 META_WAIT_S = 5.0
-"""The maximum time for which a new caller's handshake waits while the router cannot reach the meta group."""
+"""The maximum time for which an administration client's handshake waits for the meta group."""
+HOLDER_WAIT_S = 0.5
+"""The maximum time for which other handshakes wait. It is short because a holder's lease is running meanwhile."""
+NEWCOMER_STAY_S = 1.0
+"""The minimum time for which a client stays connected to a router without the meta group. It limits how often clients
+reconnect while no router has the meta group."""
 REQUEST_BYTES_MAX = BATCH_BYTES_MAX + 64
 
 ALONE = Refusal(Code.UNAVAILABLE, "this router cannot reach any node: try another router", 1000)
@@ -47,12 +65,20 @@ _NOT_YET = Refusal(Code.UNAVAILABLE, "this router cannot reach the meta group: t
 
 _BATCHES: Final = (int(Msg.OPS), int(Msg.READ))
 
+_OnBatch = Callable[[ClientConnection, int, int, int, bytes], None]
+
+
+def _is_admin(hello: Hello) -> bool:
+    return hello.agent == "admin"
+
 
 class ClientListener:
     """Performs the handshake on SDK connections, and passes their requests to callbacks.
 
     A connection starts with a HELLO that contains an API key. Batches, watches and administrative requests may follow.
     Batches are passed to ``on_batch(caller, kind, group, request, body)``.
+
+    Without the meta group, the listener accepts clients only while ``serves_holders()`` is true.
     """
 
     def __init__(
@@ -60,9 +86,10 @@ class ClientListener:
         *,
         directory: Directory,
         alone: Callable[[], bool],
+        serves_holders: Callable[[], bool],
         signing_key_of: Callable[[int], bytes],
         roles: Callable[[], list[GroupRole]],
-        on_batch: Callable[[ClientConnection, int, int, int, bytes], None],
+        on_batch: _OnBatch,
         on_watch: Callable[[ClientConnection, int, int, bytes], None],
         on_status: Callable[[ClientConnection, int], None],
         on_admin: Callable[[ClientConnection, int, bytes], None],
@@ -71,6 +98,7 @@ class ClientListener:
         self._directory = directory
         directory.on_gone(self._close_gone)
         self._alone = alone
+        self._serves_holders = serves_holders
         self._signing_key_of = signing_key_of
         self._roles = roles
         self._on_batch = on_batch
@@ -183,14 +211,21 @@ class ClientListener:
             return
         if self._alone():
             self._turn_away(connection, ALONE)
-        elif self._directory.is_fresh:
+        elif self._may_welcome(hello):
             self._welcome(caller, hello)
         elif len(self._early) >= HELLOS_WAITING_MAX:
             text = f"{HELLOS_WAITING_MAX} callers are waiting for this router to reach its cluster: try another router"
             self._turn_away(connection, Refusal(Code.OVERLOADED, text, 1000))
         else:
             self._early[connection] = hello
-            self._loop.call_later(META_WAIT_S, self._expect_meta, connection)
+            self._loop.call_later(META_WAIT_S if _is_admin(hello) else HOLDER_WAIT_S, self._expect_meta, connection)
+
+    def _may_welcome(self, hello: Hello) -> bool:
+        """Return whether this router is of use to the client.
+
+        An administration client needs the meta group for every request, and tries other routers only while connecting.
+        """
+        return self._directory.is_fresh or (self._serves_holders() and not _is_admin(hello))
 
     def _on_early(self, caller: ClientConnection, kind: int, request: int) -> None:
         """Handle a message from a caller whose handshake is waiting for the meta group.
@@ -211,7 +246,12 @@ class ClientListener:
         self._turn_away(connection, _NOT_YET)
 
     def _expect_meta(self, connection: Connection) -> None:
-        if connection in self._early:
+        hello = self._early.pop(connection, None)
+        if hello is None:
+            return
+        if self._may_welcome(hello):
+            self._welcome(self._callers[connection], hello)
+        else:
             self._turn_away(connection, _NOT_YET)
 
     def settle_early(self) -> None:
@@ -225,7 +265,7 @@ class ClientListener:
     def _welcome(self, caller: ClientConnection, hello: Hello) -> None:
         connection = caller.connection
         meta = self._directory.record
-        assert meta is not None, "a fresh directory has a record"
+        assert meta is not None, "a fresh or confirmed directory has a record"
         try:
             principal = self._directory.authenticate(hello.key, host_of(connection))
         except HoldfastError as error:
@@ -235,8 +275,10 @@ class ClientListener:
         caller.host = host_of(connection)
         caller.attribution = attribution(principal, caller.host)
         caller.meter = self._directory.meters.use(principal, caller.host)
-        for kind in _BATCHES:
-            connection.receivers[kind] = partial(self._on_batch, caller, kind)
+        if self._directory.is_fresh:
+            self._pass_batches(caller, self._on_batch)
+        else:
+            self._pass_batches(caller, partial(self._on_newcomer_batch, self._loop.time() + NEWCOMER_STAY_S))
         connection.body_bytes_max = REQUEST_BYTES_MAX
         welcome = Welcome(
             PROTOCOL_VERSION,
@@ -249,6 +291,31 @@ class ClientListener:
         connection.send(Msg.WELCOME, 0, 0, encode(welcome))
         connection.send(Msg.TABLE, 0, 0, encode(meta.table))
         connection.send(Msg.ROLES, 0, 0, encode(self._roles()))
+
+    def _pass_batches(self, caller: ClientConnection, to: _OnBatch) -> None:
+        for kind in _BATCHES:
+            caller.connection.receivers[kind] = partial(to, caller, kind)
+
+    def _on_newcomer_batch(
+        self, stay_until: float, caller: ClientConnection, kind: int, group: int, request: int, body: bytes
+    ) -> None:
+        """Handle a batch of a client that connected while the router had no meta group.
+
+        A client that sends a holder's operation stays. One that has only new work is disconnected, because SDKs keep a
+        working connection, and another router may still reach the meta group.
+        """
+        try:
+            batch = decode_leases(decode_traced_request(body).batch)
+        except UNREADABLE:
+            self._on_batch(caller, kind, group, request, body)
+            return
+        if self._directory.is_fresh or batch.kinds.translate(None, PRIORITY) != batch.kinds:
+            self._pass_batches(caller, self._on_batch)
+        elif self._loop.time() >= stay_until and not caller.outstanding and has_new_work(batch.kinds, batch.leases):
+            caller.refuse(group, request, NO_NEW_WORK)
+            caller.end(NO_NEW_WORK)
+            return
+        self._on_batch(caller, kind, group, request, body)
 
     # Output.
 

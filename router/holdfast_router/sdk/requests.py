@@ -42,7 +42,7 @@ from ..dispatch.groups import Groups, no_such_group
 from ..dispatch.records import Outcome, PendingBatch, decode_kinds, decode_leases, decode_options
 from ..meta.client import InternalCall
 from ..meta.directory import Directory
-from ..operation_kinds import LOOKING_AT_MANY, NAMING_PREFIX, PRIVATE_READS, READS, WITHOUT_META, WRITES
+from ..operation_kinds import LOOKING_AT_MANY, NAMING_PREFIX, PRIVATE_READS, READS, WRITES, has_new_work
 from ..traces.tracer import Tracer
 from .connection import STALLED_OUTSTANDING_MAX, ClientConnection
 from .listener import Routes
@@ -301,7 +301,7 @@ class Requests:
                 caller=caller.attribution if attributed else "",
             )
             kinds = decoded.kinds
-            if self._loop.time() >= self._directory.fresh_until and kinds.translate(None, WITHOUT_META):
+            if self._loop.time() >= self._directory.fresh_until and has_new_work(kinds, decoded.leases):
                 self._directory.check_fresh()
         except HoldfastError as error:
             caller.answered()

@@ -18,7 +18,7 @@ from holdfast.protocol.changes import json_of
 from holdfast.protocol.frames import UNREADABLE, Kind, OperationBatch, Stamped, Status, decode_answer_list, encode
 from holdfast.protocol.levels import KNOWN
 from holdfast.protocol.limits import PROTOCOL_VERSION
-from holdfast.protocol.messages import Beat, GroupRequestBody, Hello, Msg, Role, delta_between
+from holdfast.protocol.messages import Beat, GroupRequestBody, Hello, MetaDelta, Msg, Role, delta_between
 from holdfast.protocol.stream import Connection
 from holdfast.protocol.tls import Certificates, LinkTls, node_name
 from holdfast.servers.links import open_link
@@ -27,14 +27,17 @@ from ..formation import Formation
 from ..machine import META_GROUP, MetaMachine
 from ..machine.audit import Audit
 from ..raft.disk import Disk
-from .service import Replica
+from ..raft.replica import Replica
 
 BEAT_S = 1.0
 
 
 class MetaWatch:
     """Sends the meta group's cluster record to routers. A router gets the full record when it connects, and every
-    change after that."""
+    change after that.
+
+    Every second, the leader also sends a heartbeat, and a follower confirms its record (``MetaDelta.confirmed``).
+    """
 
     def __init__(
         self,
@@ -52,13 +55,16 @@ class MetaWatch:
         self._routers = routers
         self._told = machine.record
         self._leads = False
+        self._index_at_start = replica.applied_index
+        self._has_followed = False
+        """Whether this replica has caught up with a leader since the node started."""
         self._timer: asyncio.TimerHandle | None = None
 
     def greeting(self) -> list[tuple[Msg, bytes]]:
         """Return the messages to send to a router that has just connected."""
         said = [(Msg.META, encode(self._told))]
-        if self._leads:
-            said.append((Msg.BEAT, self._beat()))
+        if self._has_followed:
+            said.append(self._heartbeat())
         return said
 
     def after_turn(self) -> bool:
@@ -69,10 +75,16 @@ class MetaWatch:
             record = self._machine.record
             self._broadcast(Msg.TENANTS, encode(delta_between(self._told, record)))
             self._told = record
-        if self._replica.ready != self._leads:
-            self._leads = self._replica.ready
+        if self._replica.ready != self._leads or (not self._has_followed and self._has_caught_up()):
+            self._leads, self._has_followed = self._replica.ready, True
             self._tick()
         return changed
+
+    def _has_caught_up(self) -> bool:
+        """Return whether this replica has applied an entry of the current leader and all other committed entries."""
+        replica = self._replica
+        applied = replica.applied_index
+        return self._machine.term == replica.term and self._index_at_start < applied == replica.commit_index
 
     def close(self) -> None:
         self._stop_timer()
@@ -83,12 +95,14 @@ class MetaWatch:
 
     def _tick(self) -> None:
         self._stop_timer()
-        if self._leads:
-            self._broadcast(Msg.BEAT, self._beat())
-            self._timer = asyncio.get_running_loop().call_later(BEAT_S, self._tick)
+        self._broadcast(*self._heartbeat())
+        self._timer = asyncio.get_running_loop().call_later(BEAT_S, self._tick)
 
-    def _beat(self) -> bytes:
-        return encode(Beat(self._told.version, self._routers()))
+    def _heartbeat(self) -> tuple[Msg, bytes]:
+        version = self._told.version
+        if self._leads:
+            return Msg.BEAT, encode(Beat(version, self._routers()))
+        return Msg.TENANTS, encode(MetaDelta(version, version, confirmed=True))
 
 
 AUDIT_FILE: Final = "audit.jsonl"

@@ -111,6 +111,33 @@ def test_directory_is_stale_until_a_heartbeat_matches_its_version(clock: Clock) 
     assert not directory.is_fresh
 
 
+def test_record_serves_tenants_only_after_a_replica_has_confirmed_it(clock: Clock) -> None:
+    directory = Directory(clock)
+    directory.adopt(meta_of())
+    directory.follow(MetaDelta(2, 2, confirmed=True))
+    with pytest.raises(Unavailable, match="not reached"):
+        directory.authenticate(TENANT_KEY)
+    assert directory.authenticate(OPERATOR_KEY).tenant == 0
+    directory.follow(MetaDelta(1, 1, confirmed=True))
+    assert directory.authenticate(TENANT_KEY).tenant == 1
+    assert not directory.is_fresh
+
+
+def test_directory_without_any_replica_tells_revoked_keys_from_keys_that_may_be_new(
+    directory: Directory, clock: Clock
+) -> None:
+    directory.adopt(meta_of(tenant_of(1, key_of(key_text("kept")), version=2), version=2))
+    clock.now = META_SILENCE_S
+    assert directory.authenticate(key_text("kept")).tenant == 1
+    with pytest.raises(Unauthenticated):
+        directory.authenticate(TENANT_KEY)
+    with pytest.raises(Unavailable, match="cannot verify"):
+        directory.authenticate(key_text("new"))
+    directory.follow(MetaDelta(2, 2, confirmed=True))
+    with pytest.raises(Unauthenticated):
+        directory.authenticate(key_text("new"))
+
+
 def known(directory: Directory) -> MetaRecord:
     """Return the directory's complete state as a record, after checking that its indexes are consistent."""
     assert directory.record is not None

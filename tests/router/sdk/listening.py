@@ -28,12 +28,14 @@ class Router:
         self.now = 0.0
         self.directory = Directory(lambda: self.now)
         self.alone = False
+        self.has_leaders = False
         self.waiting: list[bytes] = []
         self.changing: list[ClientConnection] = []
         self.connections: list[Connection] = []
         self.listener = ClientListener(
             directory=self.directory,
             alone=lambda: self.alone,
+            serves_holders=lambda: self.has_leaders and self.directory.is_confirmed,
             signing_key_of=lambda tenant: b"seal %d" % tenant,
             roles=list,
             on_batch=lambda caller, kind, group, request, body: self.waiting.append(body),

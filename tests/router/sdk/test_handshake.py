@@ -7,10 +7,11 @@ import socket
 import struct
 from collections.abc import AsyncIterator
 
+import msgspec
 import pytest
 
 from holdfast.protocol.errors import Code
-from holdfast.protocol.frames import encode
+from holdfast.protocol.frames import Kind, MarkKind, OperationBatch, encode
 from holdfast.protocol.limits import (
     HELLO_BYTES_MAX,
     KEEPALIVE_IDLE_S,
@@ -18,7 +19,7 @@ from holdfast.protocol.limits import (
     PROTOCOL_VERSION,
     UNACKNOWLEDGED_MS_MAX,
 )
-from holdfast.protocol.messages import Hello, Msg, Role, decode_refusal
+from holdfast.protocol.messages import NO_NEW_WORK, Hello, Msg, Request, Role, decode_refusal
 from holdfast.protocol.stream import pack
 from holdfast.servers import connections
 from holdfast_router.sdk import listener
@@ -29,7 +30,8 @@ from tests.support.tenants import key_of, key_text, meta_of, tenant_of
 
 
 @pytest.fixture
-async def router() -> AsyncIterator[Router]:
+async def router(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Router]:
+    monkeypatch.setattr(listener, "HOLDER_WAIT_S", 30.0)
     router = Router()
     await router.start()
     yield router
@@ -69,7 +71,7 @@ async def test_hello_waits_until_meta_group_is_reached(router: Router, monkeypat
     assert (await good.next())[0] == Msg.WELCOME
     assert await turned_away(bad) == Code.UNAUTHENTICATED
     router.hears_nothing()
-    monkeypatch.setattr(listener, "META_WAIT_S", 0.05)
+    monkeypatch.setattr(listener, "HOLDER_WAIT_S", 0.05)
     assert await turned_away(await router.caller((Msg.HELLO, hello()))) == Code.UNAVAILABLE
 
 
@@ -150,9 +152,7 @@ async def test_router_without_nodes_disconnects_and_rejects_clients(router: Rout
     assert (await again.next())[0] == Msg.WELCOME
 
 
-async def test_router_rejects_new_clients_while_meta_group_is_silent(
-    router: Router, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_router_without_any_leader_rejects_new_clients(router: Router, monkeypatch: pytest.MonkeyPatch) -> None:
     router.directory.adopt(META)
     waits = await router.caller((Msg.HELLO, hello()))
     router.listener.settle_early()
@@ -161,8 +161,52 @@ async def test_router_rejects_new_clients_while_meta_group_is_silent(
     router.listener.settle_early()
     assert (await waits.next())[0] == Msg.WELCOME
     router.hears_nothing()
-    monkeypatch.setattr(listener, "META_WAIT_S", 0.05)
+    monkeypatch.setattr(listener, "HOLDER_WAIT_S", 0.05)
     assert await turned_away(await router.caller((Msg.HELLO, hello()))) == Code.UNAVAILABLE
+
+
+@pytest.fixture
+def stale(router: Router) -> Router:
+    """Return a router that has lost the meta group but still reaches the leader of a lock group."""
+    router.hears()
+    router.hears_nothing()
+    router.has_leaders = True
+    return router
+
+
+def batch(kind: Kind, lease: int = 0) -> tuple[int, bytes]:
+    operations = OperationBatch(1, 1, bytes([kind]), [1], ["name"], [lease], [0], [0], [0], {})
+    return Msg.OPS, encode(Request(1000, msgspec.Raw(encode(operations))))
+
+
+async def test_router_without_meta_group_accepts_known_keys_but_no_administration_client(
+    stale: Router, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(listener, "META_WAIT_S", 0.05)
+    assert (await (await stale.caller((Msg.HELLO, hello()))).next())[0] == Msg.WELCOME
+    admin = encode(Hello(PROTOCOL_VERSION, Role.CLIENT, KEY, agent="admin"))
+    assert await turned_away(await stale.caller((Msg.HELLO, admin))) == Code.UNAVAILABLE
+
+
+async def test_router_without_meta_group_disconnects_newcomer_that_has_only_new_work(
+    stale: Router, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(listener, "NEWCOMER_STAY_S", 0.0)
+    allowed = [batch(Kind.REGISTER), batch(Kind.MARK, MarkKind.WINDOW)]
+    caller = await stale.caller((Msg.HELLO, hello()), *allowed, batch(Kind.ACQUIRE))
+    assert [(await caller.next())[0] for _ in range(3)] == [Msg.WELCOME, Msg.TABLE, Msg.ROLES]
+    assert decode_refusal((await caller.next())[3]) == NO_NEW_WORK
+    assert await turned_away(caller) == Code.UNAVAILABLE
+    assert stale.waiting == [body for _, body in allowed]
+
+
+async def test_router_without_meta_group_keeps_holder_that_also_has_new_work(
+    stale: Router, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(listener, "NEWCOMER_STAY_S", 0.0)
+    caller = await stale.caller((Msg.HELLO, hello()), batch(Kind.KEEPALIVE), batch(Kind.ACQUIRE), (Msg.PING, b""))
+    assert [(await caller.next())[0] for _ in range(4)] == [Msg.WELCOME, Msg.TABLE, Msg.ROLES, Msg.PONG]
+    assert len(stale.waiting) == 2
 
 
 async def test_revocation_and_suspension_close_only_affected_connections(router: Router) -> None:

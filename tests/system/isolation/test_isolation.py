@@ -17,7 +17,7 @@ from holdfast.errors import InvalidLockID, LockTimeout, NotHeld
 from holdfast.protocol.errors import Unauthenticated
 from holdfast.protocol.frames import Answers, Kind, OperationBatch, Options, Status, encode
 from holdfast.protocol.lockid import LockID
-from holdfast.protocol.messages import Msg
+from holdfast.protocol.messages import Beat, Msg
 from holdfast.protocol.signing import signing_key
 from holdfast_router.meta.directory import Directory
 from tests.router.service import OTHER_KEY, Sdk, Service
@@ -197,6 +197,7 @@ def test_known_key_with_wrong_secret_takes_as_long_as_unknown_key() -> None:
     many = [key_of(key_text(chr(ord("a") + n % 26) + chr(ord("a") + n // 26))) for n in range(500)]
     directory = Directory(lambda: 0.0)
     directory.adopt(meta_of(tenant_of(0), tenant_of(1, *many)))
+    directory.beat(Beat(1, 1))
     texts = {"known": key_text("aa", "x"), "unknown": key_text("zzz", "x"), "no key": "hf_"}
     times: dict[str, list[float]] = {what: [] for what in texts}
     for _ in range(2_000):
