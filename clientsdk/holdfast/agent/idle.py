@@ -6,6 +6,7 @@ fencing token, which keeps the release cheap. It requests more tokens each time 
 
 from __future__ import annotations
 
+from collections import OrderedDict
 from functools import partial
 from typing import Final, TypeVar
 
@@ -81,9 +82,9 @@ class IdleLocks:
         """The idle locks by name, longest idle first."""
         self._awaited: dict[str, int] = {}
         """The number of acquires pending in the service, by name."""
-        self._tokens: dict[str, int] = {}
+        self._tokens: OrderedDict[str, int] = OrderedDict()
         """The number of fencing tokens that the agent last requested, by lock name."""
-        self._recalled: dict[str, float] = {}
+        self._recalled: OrderedDict[str, float] = OrderedDict()
         """For each recalled lock, the time until which the agent does not request its delegation again."""
         self.recalls = 0
         self._is_timed = False
@@ -213,7 +214,7 @@ class IdleLocks:
         self._schedule_sweep()
 
 
-def _remember(names: dict[str, T], name: str, what: T) -> None:
+def _remember(names: OrderedDict[str, T], name: str, what: T) -> None:
     names[name] = what
     if len(names) > NAMES_MAX:
-        del names[next(iter(names))]
+        names.popitem(last=False)

@@ -286,6 +286,8 @@ class Hold(AbstractHold):
         """
         if self.wait_ms or self._is_steal:
             return LockTimeout(self.name, self.wait_s)
+        if self._batch is not None and self._batch.throttled is not None:
+            return self._batch.throttled.error()
         return Unavailable(f"the service did not report in time whether lock {self.name!r} is free: try again")
 
     def _retry_attempt(self, attempt: int) -> None:
@@ -300,6 +302,11 @@ class Hold(AbstractHold):
     def lease_number(self) -> int:
         """The lease number for an ``ACQUIRE``: the session's lease in the group, or 0 for a plain lock."""
         return self.lease.number if self.session is not None and self.lease is not None else 0
+
+    @property
+    def was_out_of_share(self) -> bool:
+        """Whether the latest acquire was retried because its shard group had used up its share of a quota."""
+        return self._out_of_share > 0
 
     def _retry_for_quota(self, status: int) -> bool:
         """Schedule a retry if the shard group may get a larger share of the quota in time. Return whether it was

@@ -7,6 +7,7 @@ therefore issued only when no earlier write can still be applied after it.
 
 from __future__ import annotations
 
+from collections import OrderedDict
 from typing import Final, Protocol
 
 from holdfast.protocol.frames import Kind
@@ -42,7 +43,7 @@ class _Line:
         self.batch: object = None
         """The batch that contains all issued writes, if there is one."""
         self.last: Write | None = None
-        self.waiting: dict[Write, int] = {}
+        self.waiting: OrderedDict[Write, int] = OrderedDict()
         """The writes that have not been issued yet, oldest first, with their kinds."""
 
 

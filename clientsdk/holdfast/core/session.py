@@ -5,6 +5,7 @@ A session survives the loss of the router connection: requests in flight are sen
 
 from __future__ import annotations
 
+from collections import OrderedDict
 from functools import partial
 from typing import Any, Final, Protocol
 
@@ -171,7 +172,7 @@ class SessionPart(LockLease):
         self._deferred: list[tuple[Hold, int]] = []
         """The acquires that are waiting for the group to open this lease, each with its ``wait_ms``."""
         self._fetched_tokens: set[int] = set()
-        self._losses: dict[int, tuple[int, Reason, str]] = {}
+        self._losses: OrderedDict[int, tuple[int, Reason, str]] = OrderedDict()
         """The recently lost holds by token, each with the client's next sequence number at the time of the loss.
 
         They are kept because the response to an earlier acquire may still arrive and grant a token that is already
@@ -345,7 +346,7 @@ class SessionPart(LockLease):
         # The watermark has already passed the responses that are being delivered now, so leave a margin for them.
         heard = writes.watermark - ANSWERS_PER_CLIENT_MAX
         while losses and next(iter(losses.values()))[0] <= heard:
-            del losses[next(iter(losses))]
+            losses.popitem(last=False)
 
     def loss_of(self, token: int, seq: int) -> tuple[Reason, str] | None:
         before, reason, text = self._losses.get(token, (0, Reason.NONE, ""))

@@ -190,10 +190,13 @@ class ClaimSteps(RecipeSteps):
         finishing, self._history.finishing = self._history.finishing, None
         if finishing is not None and core.rng.random() < SAME_GROUP_SHARE:
             requests.sort(key=lambda request: request.group is not finishing)
-        promising = [request for request in requests if not self._is_skipped(request.group)]
+        promising: list[_Request] = []
+        skipped: list[_Request] = []
+        for request in requests:
+            (skipped if self._is_skipped(request.group) else promising).append(request)
         try:
             if limit.only_tries:
-                await self._try_each(parallel, promising + [each for each in requests if each not in promising], limit)
+                await self._try_each(parallel, promising + skipped, limit)
                 return
             if len(requests) > 1:
                 with contextlib.suppress(LockTimeout, Unavailable, Throttled, QuotaExceeded):

@@ -10,6 +10,7 @@ from __future__ import annotations
 import reprlib
 from collections.abc import Iterable
 from functools import partial
+from itertools import takewhile
 from math import inf
 from typing import Final, NoReturn, Self
 
@@ -18,7 +19,17 @@ import msgspec
 from holdfast._transport.base import Connector
 from holdfast._util.arguments import Seconds, ttl_ms_of
 from holdfast.core.lock import HELD, LOST, Hold
-from holdfast.errors import InvalidArgument, LockLost, LockTimeout, NotHeld, OutcomeUnknown, Rejected, Throttled
+from holdfast.errors import (
+    InvalidArgument,
+    LockLost,
+    LockTimeout,
+    NotHeld,
+    OutcomeUnknown,
+    QuotaExceeded,
+    Rejected,
+    Throttled,
+    Unavailable,
+)
 from holdfast.protocol.frames import Kind, LockView, Options, Reason, Status
 
 from .base import RecipeLock, RecipeSteps, WaitLimit, names_of
@@ -105,11 +116,14 @@ class LockSetSteps(RecipeSteps):
         """Acquire all locks of the set. ``attempts`` always corresponds to a prefix of the sorted names."""
         names = self._names
         contended = 0 if self._contended.get(names[0], -inf) > self._link.core.clock() else None
+        granted = 0
         while (held := next((at for at, each in enumerate(attempts) if not each.is_held), len(attempts))) < len(names):
             if held == len(attempts):
                 step = names[held : held + _width(held, contended)]
                 wait_ms = limit.left_ms if len(step) == 1 else 0
                 attempts += [Attempt(parallel, self._new_hold(name, wait_ms)) for name in step]
+            elif _was_delayed(attempts[held]) and not limit.is_over:
+                granted = await self._try_again(parallel, attempts, granted, limit)
             elif attempts[held].done():
                 _check_may_wait(attempts[held], limit)
                 _give_back(attempts, held)
@@ -118,6 +132,32 @@ class LockSetSteps(RecipeSteps):
                     self._remember_contention()
             else:
                 await parallel.change()
+
+    async def _try_again(self, parallel: Parallel, attempts: list[Attempt], before: int, limit: WaitLimit) -> int:
+        """Repeat the tries that the tenant's limits have delayed, and return the number of locks held until then.
+
+        ``before`` is that number from the previous round. The other locks stay held, because releasing and acquiring
+        them again would use up the rate once more. A try does not queue, so this cannot deadlock.
+        """
+        while not all(attempt.done() for attempt in attempts):
+            await parallel.change()
+        missing = [at for at, attempt in enumerate(attempts) if not attempt.is_held]
+        delayed = list(takewhile(lambda at: _was_delayed(attempts[at]), missing))
+        granted = len(attempts) - len(missing)
+        if not delayed or limit.is_over:
+            return granted
+        error = attempts[delayed[0]].error
+        if granted == before:
+            if isinstance(error, QuotaExceeded):
+                raise error
+            del delayed[1:]  # A single try needs the least of the rate, and shows whether the quota is used up.
+        if isinstance(error, Throttled):
+            if error.retry_after_ms >= limit.left_ms:
+                raise error
+            await self._link.pause(error.retry_after_ms / 1000)
+        for at in delayed:
+            attempts[at] = Attempt(parallel, self._new_hold(self._names[at], 0))
+        return granted
 
     def _remember_contention(self) -> None:
         if len(self._contended) >= CONTENDED_MAX:
@@ -265,6 +305,16 @@ def _width(held: int, contended: int | None) -> int:
     return 1 if held == contended else max(held - contended, TRIES_AFTER_WAIT)
 
 
+def _was_delayed(attempt: Attempt) -> bool:
+    """Return whether a try has failed because of the tenant's rate, or because a quota share did not arrive in time."""
+    error, hold = attempt.error, attempt.hold
+    if hold.wait_ms:
+        return False
+    if isinstance(error, QuotaExceeded):
+        return error.which == "held"
+    return isinstance(error, Throttled) or (isinstance(error, Unavailable) and hold.was_out_of_share)
+
+
 def _check_may_wait(attempt: Attempt, limit: WaitLimit) -> None:
     """Raise an error unless the caller should queue for this lock, which was refused or has since been lost."""
     error, hold = attempt.error, attempt.hold
@@ -272,7 +322,7 @@ def _check_may_wait(attempt: Attempt, limit: WaitLimit) -> None:
     if error is None or isinstance(error, LockLost):
         if not has_time:
             raise error or LockLost(hold.name, hold.token, hold.reason, hold.text)
-    elif hold.wait_ms or not has_time or not isinstance(error, LockTimeout | Throttled):
+    elif hold.wait_ms or not has_time or not isinstance(error, LockTimeout):
         raise LockTimeout(hold.name, limit.seconds) if isinstance(error, LockTimeout) else error
 
 

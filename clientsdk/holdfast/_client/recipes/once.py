@@ -92,7 +92,7 @@ class OnceSteps(RecipeSteps):
         self._succeeded, self._must_record = False, self._retry
         # Read the mark first. A host whose clock is still in the last window must not keep the lock from a host that is
         # due.
-        [(_, _, view)] = await ask_each(self._link, Kind.GET, [self._name])
+        [(_, _, view)] = await ask_each(self._link, Kind.GET, [self._name], wait_ms=limit.left_ms)
         self._link.core.check_acquire(self._name, self._options)
         self._find_window()
         for mark in msgspec.convert(view, LockView).marks:
@@ -105,12 +105,12 @@ class OnceSteps(RecipeSteps):
         self._find_window()
         if self._retry or not self._windows.are_plain:
             # A mark of 0 uses up no window. Setting it returns the last mark, and reserves the quota for the real one.
-            await self._mark_if_due(0)
+            await self._mark_if_due(0, limit)
         if not self._retry:
             # All callers of a window send the same value here, so the service accepts it from only one of them.
-            await self._mark_if_due(self._window_ms)
+            await self._mark_if_due(self._window_ms, limit)
             if self._record.value > self._window_ms:
-                await self._mark(self._record.value)
+                await self._mark(self._record.value, limit.left_ms)
         if not self._is_valid:
             raise self._not_held()
 
@@ -118,8 +118,8 @@ class OnceSteps(RecipeSteps):
         self._called_ms = int(self._link.wall_ms())
         self._window_ms = self._windows.start_for_call(self._called_ms)
 
-    async def _mark_if_due(self, window_ms: int) -> None:
-        last_ms = await self._mark(window_ms)
+    async def _mark_if_due(self, window_ms: int, limit: WaitLimit) -> None:
+        last_ms = await self._mark(window_ms, limit.left_ms)
         if last_ms is not None:
             self._check_due(last_ms)
 
@@ -138,11 +138,12 @@ class OnceSteps(RecipeSteps):
         ttl_ms = mark_ttl_ms(self._windows.longest_ms + CLOCK_ALLOWANCE_MS)
         return Record(MarkKind.WINDOW, self._windows.mark_for_call(self._called_ms), ttl_ms)
 
-    async def _mark(self, window_ms: int) -> int | None:
+    async def _mark(self, window_ms: int, wait_ms: int = 0) -> int | None:
         """Increase the mark to ``window_ms``. Return None if that succeeded, and otherwise the mark's current value."""
         [(status, last_ms, _)] = await ask_each(
-            self._link, Kind.MARK, [self._name], token=window_ms, lease=int(MarkKind.WINDOW), ttl_ms=self._record.ttl_ms
-        )
+            self._link, Kind.MARK, [self._name], token=window_ms, lease=int(MarkKind.WINDOW),
+            ttl_ms=self._record.ttl_ms, wait_ms=wait_ms,
+        )  # fmt: skip
         return None if status == Status.OK else last_ms
 
     async def _record_success(self) -> None:

@@ -120,11 +120,13 @@ async def ask_each(
     lease: int = 0,
     ttl_ms: int = 0,
     options: Options | None = None,
+    wait_ms: int = 0,
 ) -> list[Answer]:
     """Send the same operation for each name, one batch at a time, and return the responses. Raise the first rejection.
 
     The operations require a cluster at level 4. Once some names have succeeded, throttled operations are retried here,
-    because a caller that started over would be throttled at the same point again.
+    because a caller that started over would be throttled at the same point again. Until then, they are retried for
+    ``wait_ms``.
     """
     core, parallel = link.core, Parallel(link)
     if not core.ready:
@@ -133,7 +135,7 @@ async def ask_each(
     for name in names:
         core.check_permission(kind, name, options)
     answers: dict[str, Answer] = {}
-    gives_up_ms = -inf
+    gives_up_ms = core.clock() + wait_ms
 
     async def ask_batch(batch: Sequence[str]) -> None:
         nonlocal gives_up_ms
