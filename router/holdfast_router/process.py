@@ -137,6 +137,7 @@ class Router:
             formation.secret,
             self.limiter,
             budgets=self._budgets,
+            groups=self._groups,
             read_refusal=self._requests.read_refusal,
             note=self._auditor.note,
             administration=self.administration,

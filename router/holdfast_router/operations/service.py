@@ -30,13 +30,14 @@ from ..admin.service import Administration
 from ..admission.decision import RateLimitStatus
 from ..admission.limiter import RateLimiter
 from ..admission.priority import PriorityBudgets
+from ..dispatch.groups import Groups
 from ..sdk.listener import ClientListener
+from .bulkheads import Bulkheads
 from .callers import Caller, uncancel
 from .error_statuses import problem_of
 from .holdings import Holding
 from .local_link import Links, Use, Uses
 from .locks import LockOperations
-from .priority import within_budget
 from .request_limits import AdmissionGuard, is_read
 from .requests import (
     Acquire,
@@ -96,6 +97,7 @@ class Operations:
         limiter: RateLimiter,
         *,
         budgets: PriorityBudgets,
+        groups: Groups,
         read_refusal: Callable[[int], HoldfastError | None],
         note: Note,
         administration: Administration,
@@ -119,9 +121,9 @@ class Operations:
         as a revocation and does not free the lock immediately.
         """
         self._admission = AdmissionGuard(limiter)
-        self._budgets = budgets
         self._read_refusal = read_refusal
         signer = TextSigner(secret)
+        self._bulkheads = Bulkheads(groups, table, signer, self._admission, budgets)
         self._locks = LockOperations(self._core_of, self._holding_core_of, signer, HoldSecrets(secret))
         self._sessions = SessionOperations(self._core_of, signer, longest_ttl_ms)
 
@@ -150,8 +152,7 @@ class Operations:
         try:
             if is_read(asked) and (throttled := self._read_refusal(caller.tenant)) is not None:
                 raise throttled
-            admitted = partial(self._admission.admitted, caller.tenant, asked, partial(carry_out, caller, asked))
-            outcome = result = await within_budget(self._budgets, caller, asked, admitted)
+            outcome = result = await self._bulkheads.admitted(caller, asked, partial(carry_out, caller, asked))
             if isinstance(result, Holding):
                 self._holdings[result] = use
             return result
@@ -326,7 +327,14 @@ class Operations:
         callers = [caller.part(at) for at in range(len(asked.operations))]
         if requests:
             callers = [replace(caller, request=request) for request in requests]
-        return await self._admitted(caller, asked, lambda _, batch: self._batch(callers, batch))
+        refused = self._bulkheads.refusals(caller.tenant, asked)
+        if refused:
+            callers = [mine for at, mine in enumerate(callers) if at not in refused]
+            asked = replace(asked, operations=[one for at, one in enumerate(asked.operations) if at not in refused])
+        results = await self._admitted(caller, asked, lambda _, batch: self._batch(callers, batch))
+        for at, error in refused.items():
+            results.insert(at, error)
+        return results
 
     async def _batch(self, callers: list[Caller], asked: Batch) -> list[Result | HoldfastError]:
         pairs = zip(callers, asked.operations, strict=True)

@@ -1,0 +1,143 @@
+"""Admits HTTP and gRPC requests so that those for a stalled group do not affect those for other groups."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Awaitable, Callable
+from functools import partial
+from typing import Final, TypeVar
+
+from msgspec import Struct
+
+from holdfast.errors import HoldfastError, InvalidLockID
+from holdfast.protocol.errors import Code
+from holdfast.protocol.lockid import parse_lock_id
+from holdfast.protocol.messages import Refusal, SlotTable
+from holdfast.protocol.names import slot_of
+
+from ..admission.limiter import FIRST_SPARE_LANE, NO_GROUP
+from ..admission.priority import PriorityBudgets
+from ..dispatch.group import PROBE_S_MAX, GroupDispatch
+from ..dispatch.groups import Groups
+from .callers import Caller
+from .priority import within_budget
+from .request_limits import AdmissionGuard, kind_of
+from .requests import Batch, Watch
+from .signed_text import TextSigner
+
+T = TypeVar("T")
+
+STALLED_CALLS_MAX: Final = 2048
+DOWN_CALLS_MAX: Final = 256
+"""The number of a tenant's requests that may wait for a group that is stalled, and for one that is down.
+
+A waiting request occupies one of the tenant's call slots, and a stream of its gRPC connection. Further requests are
+rejected at once, so that these remain available for the other groups.
+"""
+_SPANNING: Final = FIRST_SPARE_LANE
+"""The lane of batches that span groups. The lanes after it are for other requests without a group, by kind."""
+
+
+class Bulkheads:
+    """Finds the group of each request, and applies the tenant's limits according to the state of that group."""
+
+    def __init__(
+        self,
+        groups: Groups,
+        table: Callable[[], SlotTable | None],
+        signer: TextSigner,
+        admission: AdmissionGuard,
+        budgets: PriorityBudgets,
+    ) -> None:
+        self._groups = groups
+        self._table = table
+        self._signer = signer
+        self._admission = admission
+        self._budgets = budgets
+        self._waiting: Counter[tuple[int, int]] = Counter()
+        """The number of unfinished requests that arrived while their group was stalled, by tenant and group."""
+
+    def admitted(self, caller: Caller, asked: Struct, carry_out: Callable[[], Awaitable[T]]) -> Awaitable[T]:
+        """Admit the request and run ``carry_out``. The result raises ``Throttled``, ``Overloaded`` or ``Unavailable``
+        if the request is rejected."""
+        lanes = {self._lane_of(caller.tenant, one) for one in _operations_of(asked)}
+        if self._groups.has_stalled:
+            for lane in lanes:
+                dispatch = self._groups.of_locks.get(lane)
+                if dispatch is not None and dispatch.is_stalled:
+                    return self._stalled(caller, asked, carry_out, dispatch, spans=len(lanes) > 1)
+        return self._paid(caller, asked, carry_out, lanes.pop() if len(lanes) == 1 else _SPANNING)
+
+    def refusals(self, tenant: int, batch: Batch) -> dict[int, HoldfastError]:
+        """Return the errors for the operations of a batch whose groups are down, by position.
+
+        The response to the batch's other operations would otherwise wait for them. If there are no other operations,
+        the result is empty.
+        """
+        if not self._groups.has_stalled:
+            return {}
+        refused: dict[int, HoldfastError] = {}
+        for at, one in enumerate(batch.operations):
+            dispatch = self._groups.of_locks.get(self._lane_of(tenant, one))
+            if dispatch is not None and dispatch.is_down:
+                refused[at] = _unavailable(dispatch)
+        return refused if len(refused) < len(batch.operations) else {}
+
+    def _paid(self, caller: Caller, asked: Struct, carry_out: Callable[[], Awaitable[T]], lane: int) -> Awaitable[T]:
+        admitted = partial(self._admission.admitted, caller.tenant, asked, carry_out, lane)
+        return within_budget(self._budgets, caller, asked, admitted)
+
+    async def _stalled(
+        self,
+        caller: Caller,
+        asked: Struct,
+        carry_out: Callable[[], Awaitable[T]],
+        dispatch: GroupDispatch,
+        *,
+        spans: bool,
+    ) -> T:
+        """Run a request that needs a stalled group. ``spans`` is true if it also has operations for other groups."""
+        tenant, group = key = caller.tenant, dispatch.group
+        if self._waiting[key] >= (DOWN_CALLS_MAX if dispatch.is_down else STALLED_CALLS_MAX):
+            dispatch.refusals[Code.UNAVAILABLE] += len(_operations_of(asked))
+            raise _unavailable(dispatch)
+        self._waiting[key] += 1
+        try:
+            if not spans and self._admission.admit_unpaid(tenant, asked, group):
+                return await self._admission.unpaid(tenant, asked, carry_out, group)
+            return await self._paid(caller, asked, carry_out, group)
+        finally:
+            self._waiting[key] -= 1
+            if not self._waiting[key]:
+                del self._waiting[key]
+
+    def _lane_of(self, tenant: int, operation: Struct) -> int:
+        if isinstance(operation, Watch):
+            return NO_GROUP  # Starting a watch does not wait for a group.
+        name, table = self._name_of(tenant, operation), self._table()
+        if not name or table is None:
+            return _SPANNING + 1 + kind_of(type(operation))
+        try:
+            at = 2 * slot_of(tenant, name)
+        except UnicodeEncodeError:
+            return NO_GROUP  # The operation will reject the name.
+        return table.groups[at] | table.groups[at + 1] << 8
+
+    def _name_of(self, tenant: int, operation: Struct) -> str:
+        lock_id: str = getattr(operation, "lock_id", "")
+        # Verifying a LockID twice is only worth its cost while the result may be a stalled group.
+        if not lock_id or not self._groups.has_stalled:
+            return getattr(operation, "name", "")
+        try:
+            return parse_lock_id(lock_id, tenant, self._signer.key(tenant)).name
+        except InvalidLockID:
+            return ""  # The operation will report the error.
+
+
+def _operations_of(asked: Struct) -> list[Struct]:
+    return [*asked.operations] if isinstance(asked, Batch) else [asked]
+
+
+def _unavailable(dispatch: GroupDispatch) -> HoldfastError:
+    text = f"group {dispatch.group} does not respond: try again later"
+    return Refusal(Code.UNAVAILABLE, text, int(1000 * PROBE_S_MAX)).error()
