@@ -441,13 +441,13 @@ class ReadChannel:
             return
         if batch.expired and not batch.maybe:
             # The deadline has passed, and no copy was or will be applied.
-            self._abandon(batch, self._deadline_error(batch))
+            self._abandon(batch, self.deadline_error(batch))
             return
         if code in _FOR_OTHERS:
             # Overload and an unreachable meta group never reject priority operations, only the rest of their batch.
             self._part(batch)
             if batch.idle and not batch.maybe:
-                self._abandon(batch, self._deadline_error(batch))
+                self._abandon(batch, self.deadline_error(batch))
                 return
             if refusal == NO_NEW_WORK and (batch.idle or (self._is_crowded() and not batch.maybe)):
                 # The batch would hold back the watermark, and with it the keepalives, until the meta group returns.
@@ -497,7 +497,7 @@ class ReadChannel:
         pause_ms = float(refusal.retry_after_ms)
         left_ms = batch.deadline_ms - TIME_LEFT_MS_MIN - now_ms
         if not batch.maybe and (batch.expired or pause_ms >= left_ms or batch.idle):
-            self._abandon(batch, self._deadline_error(batch))
+            self._abandon(batch, self.deadline_error(batch))
             return
         jitter_ms = THROTTLE_JITTER * pause_ms + min(THROTTLE_BACKOFF_MS * batch.attempts, THROTTLE_BACKOFF_MS_MAX)
         jitter_ms *= self._runtime.rng.random()
@@ -556,18 +556,20 @@ class ReadChannel:
             self._open = None
         if self._open_urgent is not None and self._open_urgent.begun_ms <= begun_ms:
             self._open_urgent = None
-        for queue, until_ms in ((self.queue, max(now_ms, self.free_ms)), (self.urgent, now_ms)):
+        # A batch that is held back until just before its deadline would have no time left for a response.
+        held_ms = self.free_ms + TIME_LEFT_MS_MIN if self.free_ms else 0.0
+        for queue, until_ms in ((self.queue, max(now_ms, held_ms)), (self.urgent, now_ms)):
             for batch in [batch for batch in queue if batch.deadline_ms <= until_ms]:
                 queue.remove(batch)
                 if batch is self._open:
                     self._open = None
                 if batch is self._open_urgent:
                     self._open_urgent = None
-                self._abandon(batch, self._deadline_error(batch))
+                self._abandon(batch, self.deadline_error(batch))
         for batch in [batch for batch in self.resend if not batch.expired and batch.deadline_ms <= now_ms]:
             if not batch.maybe:
                 self.resend.remove(batch)
-                self._abandon(batch, self._deadline_error(batch))
+                self._abandon(batch, self.deadline_error(batch))
             else:
                 self._give_up(batch)
         for batch in [b for b in self._in_flight.values() if not b.expired and b.deadline_ms <= now_ms]:
@@ -580,9 +582,9 @@ class ReadChannel:
         dropped."""
         self.resend = [other for other in self.resend if other is not batch]
         self._in_flight = {request: other for request, other in self._in_flight.items() if other is not batch}
-        self._abandon(batch, self._deadline_error(batch))
+        self._abandon(batch, self.deadline_error(batch))
 
-    def _deadline_error(self, batch: Batch) -> HoldfastError:
+    def deadline_error(self, batch: Batch) -> HoldfastError:
         """Return the error for a batch that reached its deadline and was certainly not applied."""
         throttle = batch.throttled or (self._throttle if self.free_ms and not batch.sent_ms else None)
         if throttle is None:

@@ -6,6 +6,7 @@ A request is admitted or rejected as soon as it arrives. It is never queued.
 from __future__ import annotations
 
 import asyncio
+from collections import OrderedDict
 from collections.abc import Awaitable, Callable
 from functools import cache
 from typing import Any, Final, TypeVar
@@ -77,7 +78,7 @@ class AdmissionGuard:
 
     def __init__(self, limiter: RateLimiter) -> None:
         self._limiter = limiter
-        self._in_flight: dict[_Admitted, None] = {}
+        self._in_flight: OrderedDict[_Admitted, None] = OrderedDict()
         """The requests in flight, oldest first. They share one timer, because most finish long before it fires."""
         self._timer: asyncio.TimerHandle | None = None
 
