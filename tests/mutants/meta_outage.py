@@ -1,0 +1,54 @@
+"""Bugs in what routers and SDKs do while the meta group is down."""
+
+from __future__ import annotations
+
+from holdfast.core import channel
+from holdfast_router import operation_kinds
+from holdfast_router.meta.directory import Directory
+from holdfast_router.sdk.listener import ClientListener
+from holdfast_shard.node.meta_group import MetaWatch
+
+from .mutant import Mutant, Promise, Selection, patch
+
+_HANDSHAKE = Selection(("tests/router/sdk/test_handshake.py",))
+_RESTARTS = Selection(
+    (
+        "tests/system/integration/test_meta_silence.py"
+        "::test_revoked_key_stays_rejected_when_routers_and_nodes_restart_during_the_outage",
+    ),
+    children=True,
+)
+_GREETING, _FOLLOW = MetaWatch.greeting, Directory.follow
+
+
+def _confirms_its_snapshot(self: MetaWatch) -> object:
+    self._has_followed = True
+    return _GREETING(self)
+
+
+def _ignores_followers(self: Directory, delta) -> bool:
+    return not delta.confirmed and _FOLLOW(self, delta)
+
+
+MUTANTS = (
+    Mutant(
+        "meta outage: a router accepts no holder", Promise.FULL_TIME,
+        patch(ClientListener, "_may_welcome", lambda self, hello: self._directory.is_fresh), (_HANDSHAKE,),
+    ),
+    Mutant(
+        "meta outage: every operation is new work", Promise.FULL_TIME,
+        patch(operation_kinds, "_WITHOUT_META", b""), (_HANDSHAKE,),
+    ),
+    Mutant(
+        "meta outage: a new router trusts no follower", Promise.FULL_TIME,
+        patch(Directory, "follow", _ignores_followers), (Selection(("tests/router/meta/test_directory.py",)),),
+    ),
+    Mutant(
+        "meta outage: a restarted node confirms revoked keys", Promise.APART,
+        patch(MetaWatch, "greeting", _confirms_its_snapshot), (_RESTARTS,),
+    ),
+    Mutant(
+        "meta outage: rejected acquires fill the window", Promise.FULL_TIME,
+        patch(channel, "NO_NEW_WORK", None), (Selection(("tests/sdk/core/test_no_new_work.py",)),),
+    ),
+)  # fmt: skip
