@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
+from holdfast.protocol.frames import Kind
+from holdfast_router import operation_kinds
+from holdfast_router.admission.limiter import NO_GROUP, RateLimiter
+from holdfast_router.sdk.listener import ClientListener
 from holdfast_shard.machine import LockMachine, MetaMachine
 from holdfast_shard.machine.timers import Timers
 from holdfast_shard.node import service
 from holdfast_shard.node.service import GroupService
 
-from .mutant import Mutant, Promise, Selection, patch
+from .mutant import Mutant, Promise, Selection, patch, patches
 
 _TICKS = Selection(("tests/shard/node/test_ticks.py",))
 
@@ -20,7 +24,28 @@ def _counts_permanent_marks(self: Timers) -> int:
     return sum(len(bucket.items) for bucket in self._buckets)
 
 
+_ASK, _COUNT, _ENDED = RateLimiter.ask, RateLimiter._count, RateLimiter.ended
+_ONE_LANE = patches(
+    patch(RateLimiter, "ask", lambda self, tenant, count, lane=0, **more: _ASK(self, tenant, count, **more)),
+    patch(RateLimiter, "_count", lambda self, tenant, what, count, lane: _COUNT(self, tenant, what, count, NO_GROUP)),
+    patch(RateLimiter, "ended", lambda self, tenant, count, took_s, lane=0: _ENDED(self, tenant, count, took_s)),
+)
+_META_DOWN = _scenario("test_holders_move_to_restarted_routers_while_the_meta_group_is_down")
+
 MUTANTS = (
+    Mutant(
+        "outages: all groups share the limit on operations in flight", Promise.APART, _ONE_LANE,
+        (_scenario("test_dead_group_does_not_slow_or_throttle_callers_of_a_healthy_group"),),
+    ),
+    Mutant(
+        "outages: REGISTER needs the meta group", Promise.APART,
+        patch(operation_kinds, "_WITHOUT_META", operation_kinds._WITHOUT_META.replace(bytes([Kind.REGISTER]), b"")),
+        (_META_DOWN,),
+    ),
+    Mutant(
+        "outages: a handshake needs the meta group", Promise.APART,
+        patch(ClientListener, "_may_welcome", lambda self, hello: self._directory.is_fresh), (_META_DOWN,),
+    ),
     Mutant(
         "outages: an idle group writes no ticks", Promise.FREE, patch(LockMachine, "is_timing", False),
         (_scenario("test_change_of_leader_in_an_idle_group_hardly_lengthens_a_lease"),),

@@ -2,8 +2,8 @@
 
 Holders in the healthy groups must keep their locks throughout, although each router is replaced in turn, and must then
 be able to release them. Callers must get free locks promptly, while other programs of their tenant lose locks in the
-dead group and keep sending requests to it. Without the meta group, routers reject new work by design, so only holders
-are checked.
+dead group and keep sending requests to it. A session must stop relying on its locks in the dead group. Without the meta
+group, routers reject new work by design, so only holders are checked.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from collections.abc import Awaitable, Callable, Iterator
 from dataclasses import replace
 from functools import partial
 from itertools import count, islice
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from holdfast.protocol.levels import HARDENED
 from holdfast_shard.machine import META_GROUP
@@ -80,6 +80,25 @@ class _WithoutSdk(SessionCaller, HoldCaller):
         await self._release(grant)
 
 
+class _AllowsPartial(_WithoutSdk):
+    async def _keep_alive(self, session: Any) -> None:
+        """Renew the locks that can be renewed, and keep a deadline for each of them."""
+        fields = {"seen": session.seen, "allow_partial": True}
+        told, sent = await self._ask(f"sessions/{session.text}/keepalive", fields, again=False)
+        session.seen = told["seen"]
+        session.drop([(lock["name"], lock["token"]) for lock in told["lost"]])
+        if not told.get("partial"):
+            session.lease.extend(sent, told)
+            return
+        for lock in told["locks"]:
+            if (grant := session.grants.get((lock["name"], lock["token"]))) is not None:
+                grant.lease.extend(sent, told)
+
+
+async def _allowing_partial(application: Applier, process: Process) -> Callable[[str], Worker]:
+    return lambda who: _AllowsPartial(application, process, who)
+
+
 async def _without_sdk(application: Applier, process: Process) -> Callable[[str], Worker]:
     return lambda who: _WithoutSdk(application, process, who)
 
@@ -96,6 +115,10 @@ class Way(NamedTuple):
     step: str
     number: int = 1
     machine: type[ClientMachine] = ClientMachine
+    is_split: bool = False
+    """Whether the holder's session also has a lock in the dead group."""
+    keeps: bool = True
+    """Whether the holder must keep its lock in the healthy group."""
 
 
 WAYS = {
@@ -108,6 +131,11 @@ WAYS = {
     "http-session": Way(_without_sdk, "session"),
     "attach": Way(_without_sdk, "attach"),
     "resumable": Way(_without_sdk, "keep_resumable"),
+    "split-sdk-session": Way(_with_sdk, "session", is_split=True),
+    "split-http-session": Way(_allowing_partial, "session", is_split=True),
+    # These have one deadline for all their locks.
+    "old-http-session": Way(_without_sdk, "session", is_split=True, keeps=False),
+    "old-attach": Way(_without_sdk, "attach", is_split=True, keeps=False),
 }
 
 
@@ -128,24 +156,25 @@ class Bulkheads:
         self._machines: list[ClientMachine] = []
         self._held: dict[str, str] = {}
         """The way in which each holder holds its lock, by name."""
+        self._unreachable: dict[str, str] = {}
+        """The same for the locks that sessions hold in the dead group."""
         self._calls: dict[str, tuple[str, float]] = {}
         """The way and the start time of each call in progress, by name."""
 
     def check(self, operator_key: str) -> None:
         """Run the outage from its start to its repair."""
-        world, ways = self._world, self._outage.ways or tuple(WAYS)
+        world, ways = self._world, list(filter(self._applies, self._outage.ways or WAYS))
         self._began = world.now
         self._spawn("limiter", lambda *_: self._limit(operator_key))
         for way in ways:
-            # Below level 5, such a hold ends with its connection.
-            if way != "resumable" or min(level for group, level in self._watch.levels.items() if group) >= HARDENED:
-                self._start(way, "holder", self._hold)
+            self._start(way, "holder", self._hold)
         if self._outage.group != META_GROUP:
             for router in self._routers:
                 self._spawn(f"casualty-of-{router.host}", partial(self._lose_locks, router))
             self._spawn("insistent", self._insist)
             for way in ways:
-                self._start(way, "caller", self._call)
+                if not WAYS[way].is_split:
+                    self._start(way, "caller", self._call)
         self._run_until(FAIL_S, holds=False)
         self._fail()
         for router, at_s in zip(self._routers, MOVES_S, strict=True):
@@ -159,6 +188,15 @@ class Bulkheads:
                 raise Violation(SERVED, f"{self._held[hold.lock.name]} has not released {hold.lock.name}")
         world.count(f"state: {'meta' if self._outage.group == META_GROUP else 'lock'} group down")
         self._repair()
+
+    def _applies(self, way: str) -> bool:
+        is_meta = self._outage.group == META_GROUP
+        if is_meta and WAYS[way].is_split:
+            return False
+        if min(level for group, level in self._watch.levels.items() if group != META_GROUP) >= HARDENED:
+            return True
+        # Below level 5, no hold is resumable, and a session over HTTP or gRPC needs every lock group.
+        return way != "resumable" and (is_meta or way not in ("http-session", "attach", "split-http-session"))
 
     # The outage.
 
@@ -190,6 +228,9 @@ class Bulkheads:
             for name, way in self._held.items():
                 if holds and self._watch.surely_held(name) is None:
                     raise Violation(KEPT, f"{way} does not hold {name} {self._when()}")
+            for name, way in self._unreachable.items():
+                if world.now > self._began + FAIL_S + TTL_S + 1.0 and self._watch.surely_held(name) is not None:
+                    raise Violation("only a renewed lock is relied on", f"{way} relies on {name} {self._when()}")
             for name, (way, since) in self._calls.items():
                 if world.now > since + CALL_S_MAX:
                     raise Violation(SERVED, f"{way} has been busy with {name} for {CALL_S_MAX:g} s {self._when()}")
@@ -234,10 +275,14 @@ class Bulkheads:
         await asyncio.sleep(self._began + at_s - self._world.now)
 
     async def _hold(self, way: str, worker: Worker) -> None:
-        name = next(self._healthy)
-        self._held[name] = way
+        step = replace(self._step(way, next(self._healthy)), hold=RELEASE_S)
+        if WAYS[way].keeps:
+            self._held[step.name] = way
+        if WAYS[way].is_split:
+            step = replace(step, names=(step.name, next(self._doomed)))
+            self._unreachable[step.names[1]] = way
         with contextlib.suppress(*TROUBLE):  # The checks report what the error has caused.
-            await worker.do(replace(self._step(way, name), hold=RELEASE_S), 0)
+            await worker.do(step, 0)
 
     async def _call(self, way: str, worker: Worker) -> None:
         await self._sleep_until(CALLS_S[0])

@@ -7,7 +7,7 @@ from dataclasses import replace
 import pytest
 
 from holdfast.protocol.levels import COORDINATING, NEWEST
-from tests.simulation.plan import Client, Fault, Plan, Step, with_robbed_agent
+from tests.simulation.plan import Client, Fault, Outage, Plan, Step, with_outage, with_robbed_agent
 from tests.simulation.run import run
 
 START_S = 1.0
@@ -88,6 +88,32 @@ def test_change_of_leader_in_an_idle_group_hardly_lengthens_a_lease(fault: str, 
     holder = _client(Step("abandon", "a", ttl=8.0, think=2.0), sdk=True)
     plan = _plan(holder, faults=(Fault(6.5, fault, seconds=2.0),), seconds=9.0)
     _check(replace(plan, nodes=3, level=level, upgrades=False), "lease outlived its leader")
+
+
+def _check_outage(outage: Outage, level: int = NEWEST) -> None:
+    plan = with_outage(replace(_plan(seconds=0.0), level=level, upgrades=False), outage)
+    _check(plan, "lock group down" if outage.group else "meta group down")
+
+
+def test_dead_group_does_not_slow_or_throttle_callers_of_a_healthy_group() -> None:
+    _check_outage(Outage(2, ways=("sdk", "http")))
+
+
+def test_holders_move_to_restarted_routers_while_the_meta_group_is_down() -> None:
+    _check_outage(Outage(0, ways=("sdk", "http")))
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    ("outage", "level"),
+    [
+        (Outage(0, "power", is_graceful=True), NEWEST),
+        (Outage(0, "cut"), 1),
+        (Outage(2, "power"), COORDINATING),
+    ],
+)
+def test_every_way_to_hold_a_lock_works_while_another_group_is_down(outage: Outage, level: int) -> None:
+    _check_outage(outage, level)
 
 
 def test_flooding_tenant_stays_within_work_budgets() -> None:
