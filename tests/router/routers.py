@@ -21,12 +21,12 @@ READER, LOCKER, PREFIXED, OTHER = (key_text(name) for name in ("reader", "locker
 
 
 class Node:
-    """A node with two lock groups. Tenant 1 has an API key for every role, and tenant 2 has one key."""
+    """A node with two lock groups by default. Tenant 1 has an API key for every role, and tenant 2 has one key."""
 
-    def __init__(self, root: Path) -> None:
+    def __init__(self, root: Path, groups: int = 2) -> None:
         (address,) = free_addresses(1)
         formed = json.loads(
-            run("form", "--nodes", address, "--groups", "2", "--replicas", "1", "--out", str(root)).stdout
+            run("form", "--nodes", address, "--groups", str(groups), "--replicas", "1", "--out", str(root)).stdout
         )
         self.key: str = formed["api_key"]
         self.operator_key: str = formed["operator_key"]

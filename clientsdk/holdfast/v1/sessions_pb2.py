@@ -26,7 +26,7 @@ from google.protobuf import duration_pb2 as google_dot_protobuf_dot_duration__pb
 from holdfast.v1 import types_pb2 as holdfast_dot_v1_dot_types__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1aholdfast/v1/sessions.proto\x12\x0bholdfast.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x17holdfast/v1/types.proto\"]\n\rCreateRequest\x12&\n\x03ttl\x18\x01 \x01(\x0b\x32\x19.google.protobuf.Duration\x12\x10\n\x08metadata\x18\x02 \x01(\t\x12\x12\n\nrequest_id\x18\x03 \x01(\t\"j\n\x0e\x43reateResponse\x12\x0f\n\x07session\x18\x01 \x01(\t\x12-\n\nexpires_in\x18\x02 \x01(\x0b\x32\x19.google.protobuf.Duration\x12\n\n\x02id\x18\x03 \x01(\t\x12\x0c\n\x04seen\x18\x04 \x01(\t\"1\n\x10KeepAliveRequest\x12\x0f\n\x07session\x18\x01 \x01(\t\x12\x0c\n\x04seen\x18\x02 \x01(\t\"\xae\x01\n\x11KeepAliveResponse\x12-\n\nexpires_in\x18\x01 \x01(\x0b\x32\x19.google.protobuf.Duration\x12\x0c\n\x04seen\x18\x02 \x01(\t\x12$\n\x04held\x18\x03 \x01(\x0b\x32\x16.holdfast.v1.HeldLocks\x12#\n\x04lost\x18\x04 \x03(\x0b\x32\x15.holdfast.v1.LostLock\x12\x11\n\tmore_lost\x18\x05 \x01(\x08\"w\n\rAttachRequest\x12\x0f\n\x07session\x18\x01 \x01(\t\x12&\n\x03ttl\x18\x02 \x01(\x0b\x32\x19.google.protobuf.Duration\x12\x10\n\x08metadata\x18\x03 \x01(\t\x12\x0e\n\x06number\x18\x04 \x01(\x04\x12\x0b\n\x03\x65nd\x18\x05 \x01(\x08\"\xbe\x01\n\x0e\x41ttachResponse\x12\x0f\n\x07session\x18\x01 \x01(\t\x12-\n\nexpires_in\x18\x02 \x01(\x0b\x32\x19.google.protobuf.Duration\x12\x0e\n\x06number\x18\x03 \x01(\x04\x12$\n\x04held\x18\x04 \x01(\x0b\x32\x16.holdfast.v1.HeldLocks\x12#\n\x04lost\x18\x05 \x03(\x0b\x32\x15.holdfast.v1.LostLock\x12\x11\n\tmore_lost\x18\x06 \x01(\x08\"\x1d\n\nEndRequest\x12\x0f\n\x07session\x18\x01 \x01(\t\"\r\n\x0b\x45ndResponse\"<\n\x13ListSessionsRequest\x12\x11\n\tpage_size\x18\x01 \x01(\r\x12\x12\n\npage_token\x18\x02 \x01(\t\"X\n\x14ListSessionsResponse\x12\'\n\x05parts\x18\x01 \x03(\x0b\x32\x18.holdfast.v1.SessionPart\x12\x17\n\x0fnext_page_token\x18\x02 \x01(\t\"\xaf\x01\n\x0bSessionPart\x12\n\n\x02id\x18\x01 \x01(\t\x12\r\n\x05group\x18\x02 \x01(\r\x12&\n\x03ttl\x18\x03 \x01(\x0b\x32\x19.google.protobuf.Duration\x12,\n\tremaining\x18\x04 \x01(\x0b\x32\x19.google.protobuf.Duration\x12\x0c\n\x04held\x18\x05 \x01(\r\x12\x0f\n\x07waiting\x18\x06 \x01(\r\x12\x10\n\x08metadata\x18\x07 \x01(\x0c\x32\xf5\x02\n\x0eSessionService\x12\x41\n\x06\x43reate\x12\x1a.holdfast.v1.CreateRequest\x1a\x1b.holdfast.v1.CreateResponse\x12J\n\tKeepAlive\x12\x1d.holdfast.v1.KeepAliveRequest\x1a\x1e.holdfast.v1.KeepAliveResponse\x12\x45\n\x06\x41ttach\x12\x1a.holdfast.v1.AttachRequest\x1a\x1b.holdfast.v1.AttachResponse(\x01\x30\x01\x12\x38\n\x03\x45nd\x12\x17.holdfast.v1.EndRequest\x1a\x18.holdfast.v1.EndResponse\x12S\n\x0cListSessions\x12 .holdfast.v1.ListSessionsRequest\x1a!.holdfast.v1.ListSessionsResponseB\x18Z\x16holdfast/v1;holdfastv1b\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1aholdfast/v1/sessions.proto\x12\x0bholdfast.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x17holdfast/v1/types.proto\"]\n\rCreateRequest\x12&\n\x03ttl\x18\x01 \x01(\x0b\x32\x19.google.protobuf.Duration\x12\x10\n\x08metadata\x18\x02 \x01(\t\x12\x12\n\nrequest_id\x18\x03 \x01(\t\"j\n\x0e\x43reateResponse\x12\x0f\n\x07session\x18\x01 \x01(\t\x12-\n\nexpires_in\x18\x02 \x01(\x0b\x32\x19.google.protobuf.Duration\x12\n\n\x02id\x18\x03 \x01(\t\x12\x0c\n\x04seen\x18\x04 \x01(\t\"H\n\x10KeepAliveRequest\x12\x0f\n\x07session\x18\x01 \x01(\t\x12\x0c\n\x04seen\x18\x02 \x01(\t\x12\x15\n\rallow_partial\x18\x03 \x01(\x08\"\xbf\x01\n\x11KeepAliveResponse\x12-\n\nexpires_in\x18\x01 \x01(\x0b\x32\x19.google.protobuf.Duration\x12\x0c\n\x04seen\x18\x02 \x01(\t\x12$\n\x04held\x18\x03 \x01(\x0b\x32\x16.holdfast.v1.HeldLocks\x12#\n\x04lost\x18\x04 \x03(\x0b\x32\x15.holdfast.v1.LostLock\x12\x11\n\tmore_lost\x18\x05 \x01(\x08\x12\x0f\n\x07partial\x18\x06 \x01(\x08\"\x8e\x01\n\rAttachRequest\x12\x0f\n\x07session\x18\x01 \x01(\t\x12&\n\x03ttl\x18\x02 \x01(\x0b\x32\x19.google.protobuf.Duration\x12\x10\n\x08metadata\x18\x03 \x01(\t\x12\x0e\n\x06number\x18\x04 \x01(\x04\x12\x0b\n\x03\x65nd\x18\x05 \x01(\x08\x12\x15\n\rallow_partial\x18\x06 \x01(\x08\"\xcf\x01\n\x0e\x41ttachResponse\x12\x0f\n\x07session\x18\x01 \x01(\t\x12-\n\nexpires_in\x18\x02 \x01(\x0b\x32\x19.google.protobuf.Duration\x12\x0e\n\x06number\x18\x03 \x01(\x04\x12$\n\x04held\x18\x04 \x01(\x0b\x32\x16.holdfast.v1.HeldLocks\x12#\n\x04lost\x18\x05 \x03(\x0b\x32\x15.holdfast.v1.LostLock\x12\x11\n\tmore_lost\x18\x06 \x01(\x08\x12\x0f\n\x07partial\x18\x07 \x01(\x08\"\x1d\n\nEndRequest\x12\x0f\n\x07session\x18\x01 \x01(\t\"\r\n\x0b\x45ndResponse\"<\n\x13ListSessionsRequest\x12\x11\n\tpage_size\x18\x01 \x01(\r\x12\x12\n\npage_token\x18\x02 \x01(\t\"X\n\x14ListSessionsResponse\x12\'\n\x05parts\x18\x01 \x03(\x0b\x32\x18.holdfast.v1.SessionPart\x12\x17\n\x0fnext_page_token\x18\x02 \x01(\t\"\xaf\x01\n\x0bSessionPart\x12\n\n\x02id\x18\x01 \x01(\t\x12\r\n\x05group\x18\x02 \x01(\r\x12&\n\x03ttl\x18\x03 \x01(\x0b\x32\x19.google.protobuf.Duration\x12,\n\tremaining\x18\x04 \x01(\x0b\x32\x19.google.protobuf.Duration\x12\x0c\n\x04held\x18\x05 \x01(\r\x12\x0f\n\x07waiting\x18\x06 \x01(\r\x12\x10\n\x08metadata\x18\x07 \x01(\x0c\x32\xf5\x02\n\x0eSessionService\x12\x41\n\x06\x43reate\x12\x1a.holdfast.v1.CreateRequest\x1a\x1b.holdfast.v1.CreateResponse\x12J\n\tKeepAlive\x12\x1d.holdfast.v1.KeepAliveRequest\x1a\x1e.holdfast.v1.KeepAliveResponse\x12\x45\n\x06\x41ttach\x12\x1a.holdfast.v1.AttachRequest\x1a\x1b.holdfast.v1.AttachResponse(\x01\x30\x01\x12\x38\n\x03\x45nd\x12\x17.holdfast.v1.EndRequest\x1a\x18.holdfast.v1.EndResponse\x12S\n\x0cListSessions\x12 .holdfast.v1.ListSessionsRequest\x1a!.holdfast.v1.ListSessionsResponseB\x18Z\x16holdfast/v1;holdfastv1b\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -39,23 +39,23 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_CREATERESPONSE']._serialized_start=195
   _globals['_CREATERESPONSE']._serialized_end=301
   _globals['_KEEPALIVEREQUEST']._serialized_start=303
-  _globals['_KEEPALIVEREQUEST']._serialized_end=352
-  _globals['_KEEPALIVERESPONSE']._serialized_start=355
-  _globals['_KEEPALIVERESPONSE']._serialized_end=529
-  _globals['_ATTACHREQUEST']._serialized_start=531
-  _globals['_ATTACHREQUEST']._serialized_end=650
-  _globals['_ATTACHRESPONSE']._serialized_start=653
-  _globals['_ATTACHRESPONSE']._serialized_end=843
-  _globals['_ENDREQUEST']._serialized_start=845
-  _globals['_ENDREQUEST']._serialized_end=874
-  _globals['_ENDRESPONSE']._serialized_start=876
-  _globals['_ENDRESPONSE']._serialized_end=889
-  _globals['_LISTSESSIONSREQUEST']._serialized_start=891
-  _globals['_LISTSESSIONSREQUEST']._serialized_end=951
-  _globals['_LISTSESSIONSRESPONSE']._serialized_start=953
-  _globals['_LISTSESSIONSRESPONSE']._serialized_end=1041
-  _globals['_SESSIONPART']._serialized_start=1044
-  _globals['_SESSIONPART']._serialized_end=1219
-  _globals['_SESSIONSERVICE']._serialized_start=1222
-  _globals['_SESSIONSERVICE']._serialized_end=1595
+  _globals['_KEEPALIVEREQUEST']._serialized_end=375
+  _globals['_KEEPALIVERESPONSE']._serialized_start=378
+  _globals['_KEEPALIVERESPONSE']._serialized_end=569
+  _globals['_ATTACHREQUEST']._serialized_start=572
+  _globals['_ATTACHREQUEST']._serialized_end=714
+  _globals['_ATTACHRESPONSE']._serialized_start=717
+  _globals['_ATTACHRESPONSE']._serialized_end=924
+  _globals['_ENDREQUEST']._serialized_start=926
+  _globals['_ENDREQUEST']._serialized_end=955
+  _globals['_ENDRESPONSE']._serialized_start=957
+  _globals['_ENDRESPONSE']._serialized_end=970
+  _globals['_LISTSESSIONSREQUEST']._serialized_start=972
+  _globals['_LISTSESSIONSREQUEST']._serialized_end=1032
+  _globals['_LISTSESSIONSRESPONSE']._serialized_start=1034
+  _globals['_LISTSESSIONSRESPONSE']._serialized_end=1122
+  _globals['_SESSIONPART']._serialized_start=1125
+  _globals['_SESSIONPART']._serialized_end=1300
+  _globals['_SESSIONSERVICE']._serialized_start=1303
+  _globals['_SESSIONSERVICE']._serialized_end=1676
 # @@protoc_insertion_point(module_scope)

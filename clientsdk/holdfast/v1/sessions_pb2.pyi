@@ -33,56 +33,64 @@ class CreateResponse(_message.Message):
     def __init__(self, session: _Optional[str] = ..., expires_in: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., id: _Optional[str] = ..., seen: _Optional[str] = ...) -> None: ...
 
 class KeepAliveRequest(_message.Message):
-    __slots__ = ("session", "seen")
+    __slots__ = ("session", "seen", "allow_partial")
     SESSION_FIELD_NUMBER: _ClassVar[int]
     SEEN_FIELD_NUMBER: _ClassVar[int]
+    ALLOW_PARTIAL_FIELD_NUMBER: _ClassVar[int]
     session: str
     seen: str
-    def __init__(self, session: _Optional[str] = ..., seen: _Optional[str] = ...) -> None: ...
+    allow_partial: bool
+    def __init__(self, session: _Optional[str] = ..., seen: _Optional[str] = ..., allow_partial: _Optional[bool] = ...) -> None: ...
 
 class KeepAliveResponse(_message.Message):
-    __slots__ = ("expires_in", "seen", "held", "lost", "more_lost")
+    __slots__ = ("expires_in", "seen", "held", "lost", "more_lost", "partial")
     EXPIRES_IN_FIELD_NUMBER: _ClassVar[int]
     SEEN_FIELD_NUMBER: _ClassVar[int]
     HELD_FIELD_NUMBER: _ClassVar[int]
     LOST_FIELD_NUMBER: _ClassVar[int]
     MORE_LOST_FIELD_NUMBER: _ClassVar[int]
+    PARTIAL_FIELD_NUMBER: _ClassVar[int]
     expires_in: _duration_pb2.Duration
     seen: str
     held: _types_pb2.HeldLocks
     lost: _containers.RepeatedCompositeFieldContainer[_types_pb2.LostLock]
     more_lost: bool
-    def __init__(self, expires_in: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., seen: _Optional[str] = ..., held: _Optional[_Union[_types_pb2.HeldLocks, _Mapping]] = ..., lost: _Optional[_Iterable[_Union[_types_pb2.LostLock, _Mapping]]] = ..., more_lost: _Optional[bool] = ...) -> None: ...
+    partial: bool
+    def __init__(self, expires_in: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., seen: _Optional[str] = ..., held: _Optional[_Union[_types_pb2.HeldLocks, _Mapping]] = ..., lost: _Optional[_Iterable[_Union[_types_pb2.LostLock, _Mapping]]] = ..., more_lost: _Optional[bool] = ..., partial: _Optional[bool] = ...) -> None: ...
 
 class AttachRequest(_message.Message):
-    __slots__ = ("session", "ttl", "metadata", "number", "end")
+    __slots__ = ("session", "ttl", "metadata", "number", "end", "allow_partial")
     SESSION_FIELD_NUMBER: _ClassVar[int]
     TTL_FIELD_NUMBER: _ClassVar[int]
     METADATA_FIELD_NUMBER: _ClassVar[int]
     NUMBER_FIELD_NUMBER: _ClassVar[int]
     END_FIELD_NUMBER: _ClassVar[int]
+    ALLOW_PARTIAL_FIELD_NUMBER: _ClassVar[int]
     session: str
     ttl: _duration_pb2.Duration
     metadata: str
     number: int
     end: bool
-    def __init__(self, session: _Optional[str] = ..., ttl: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., metadata: _Optional[str] = ..., number: _Optional[int] = ..., end: _Optional[bool] = ...) -> None: ...
+    allow_partial: bool
+    def __init__(self, session: _Optional[str] = ..., ttl: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., metadata: _Optional[str] = ..., number: _Optional[int] = ..., end: _Optional[bool] = ..., allow_partial: _Optional[bool] = ...) -> None: ...
 
 class AttachResponse(_message.Message):
-    __slots__ = ("session", "expires_in", "number", "held", "lost", "more_lost")
+    __slots__ = ("session", "expires_in", "number", "held", "lost", "more_lost", "partial")
     SESSION_FIELD_NUMBER: _ClassVar[int]
     EXPIRES_IN_FIELD_NUMBER: _ClassVar[int]
     NUMBER_FIELD_NUMBER: _ClassVar[int]
     HELD_FIELD_NUMBER: _ClassVar[int]
     LOST_FIELD_NUMBER: _ClassVar[int]
     MORE_LOST_FIELD_NUMBER: _ClassVar[int]
+    PARTIAL_FIELD_NUMBER: _ClassVar[int]
     session: str
     expires_in: _duration_pb2.Duration
     number: int
     held: _types_pb2.HeldLocks
     lost: _containers.RepeatedCompositeFieldContainer[_types_pb2.LostLock]
     more_lost: bool
-    def __init__(self, session: _Optional[str] = ..., expires_in: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., number: _Optional[int] = ..., held: _Optional[_Union[_types_pb2.HeldLocks, _Mapping]] = ..., lost: _Optional[_Iterable[_Union[_types_pb2.LostLock, _Mapping]]] = ..., more_lost: _Optional[bool] = ...) -> None: ...
+    partial: bool
+    def __init__(self, session: _Optional[str] = ..., expires_in: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., number: _Optional[int] = ..., held: _Optional[_Union[_types_pb2.HeldLocks, _Mapping]] = ..., lost: _Optional[_Iterable[_Union[_types_pb2.LostLock, _Mapping]]] = ..., more_lost: _Optional[bool] = ..., partial: _Optional[bool] = ...) -> None: ...
 
 class EndRequest(_message.Message):
     __slots__ = ("session",)

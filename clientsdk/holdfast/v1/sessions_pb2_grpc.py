@@ -75,7 +75,8 @@ class SessionServiceServicer:
 
     def KeepAlive(self, request, context):
         """Extends the lease of a session and of the locks that it still holds. The response lists lost locks in `lost`. Fails
-        with NOT_FOUND and reason SESSION_LOST if the session has ended.
+        with NOT_FOUND and reason SESSION_LOST if the session has ended. Fails with UNAVAILABLE if the session has a lock in
+        a shard group that is down, unless `allow_partial` is set.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

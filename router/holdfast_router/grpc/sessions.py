@@ -49,9 +49,12 @@ class SessionService:
         )
 
     async def keep_alive(self, caller: Caller, message: pb.KeepAliveRequest) -> pb.KeepAliveResponse:
-        kept = await self._operations.keep_session(caller, translation.keep_session(message.session, message.seen))
+        asked = translation.keep_session(message.session, message.seen, allow_partial=message.allow_partial)
+        kept = await self._operations.keep_session(caller, asked)
         expires_in = duration_of(kept.expires_in_ms)
-        return pb.KeepAliveResponse(expires_in=expires_in, seen=kept.seen, **translation.news_of(kept))
+        return pb.KeepAliveResponse(
+            expires_in=expires_in, seen=kept.seen, partial=kept.partial, **translation.news_of(kept)
+        )
 
     async def end(self, caller: Caller, message: pb.EndRequest) -> pb.EndResponse:
         await self._operations.end_session(caller, translation.end_session(message.session))
@@ -71,11 +74,11 @@ class SessionService:
         # The stream may have been opened long before its first message arrived.
         caller = caller.heard()
         if first.session:
-            asked = translation.keep_session(first.session)
+            asked = translation.keep_session(first.session, allow_partial=first.allow_partial)
             session: SessionGrant = await self._operations.keep_session(caller, asked)
         else:
             session = await self._operations.create_session(caller, translation.create_session(first))
-        attached = _Attached(self._operations, caller, session, first.number)
+        attached = _Attached(self._operations, caller, session, first)
         with after_a_change():
             async for response in attached.responses(messages):
                 yield response
@@ -84,14 +87,17 @@ class SessionService:
 class _Attached:
     """A session that is kept alive while its stream is open."""
 
-    def __init__(self, operations: Operations, caller: Caller, session: SessionGrant, number: int) -> None:
+    def __init__(self, operations: Operations, caller: Caller, session: SessionGrant, first: pb.AttachRequest) -> None:
         self._operations = operations
         self._caller = caller
         """The caller, with the arrival time of its latest message. Durations in responses count from that time."""
         self._session = session.session
         self._ttl_ms = session.ttl_ms
         self._pause_s = session.ttl_ms / 1000 / RENEWALS_PER_TTL
-        self._number = number
+        self._number = first.number
+        self._allow_partial = first.allow_partial
+        self._is_partial = isinstance(session, SessionKept) and session.partial
+        """Whether the latest renewal left out a group. This is repeated in every response that reports its deadline."""
         self._until_ms = boottime_ms() + session.ttl_ms
         """The earliest time at which the session may expire, on the router's clock."""
         self._expires_in_ms = session.expires_in_ms
@@ -105,7 +111,9 @@ class _Attached:
         expires_in = duration_of(max(int(self._expires_in_ms - since_ms), 0))
         news = translation.news_of(self._kept) if self._kept is not None else {}
         self._kept = None
-        return pb.AttachResponse(session=self._session, expires_in=expires_in, number=self._number, **news)
+        return pb.AttachResponse(
+            session=self._session, expires_in=expires_in, number=self._number, partial=self._is_partial, **news
+        )
 
     async def responses(self, messages: AsyncIterator[pb.AttachRequest]) -> AsyncIterator[pb.AttachResponse]:
         yield self._response()
@@ -150,7 +158,7 @@ class _Attached:
         """Send a keepalive and return whether it succeeded. Temporary errors are raised only once the session may have
         expired."""
         try:
-            asked = translation.keep_session(self._session, self._seen)
+            asked = translation.keep_session(self._session, self._seen, allow_partial=self._allow_partial)
             began_ms = boottime_ms()
             kept = await self._operations.keep_session(self._caller, asked)
         except (Unavailable, OutcomeUnknown, Overloaded, Throttled):
@@ -159,5 +167,5 @@ class _Attached:
             return False
         self._until_ms = began_ms + self._ttl_ms
         self._expires_in_ms, self._counted_from_ms = kept.expires_in_ms, self._caller.arrived_ms
-        self._seen, self._kept = kept.seen, kept
+        self._seen, self._kept, self._is_partial = kept.seen, kept, kept.partial
         return True

@@ -164,8 +164,8 @@ def create_session(message: spb.CreateRequest | spb.AttachRequest) -> op.CreateS
     return checked(op.CreateSession, ttl_ms=ttl_ms, metadata=message.metadata)
 
 
-def keep_session(session: str, seen: str = "") -> op.KeepSession:
-    return checked(op.KeepSession, session=session, seen=seen)
+def keep_session(session: str, seen: str = "", *, allow_partial: bool = False) -> op.KeepSession:
+    return checked(op.KeepSession, session=session, seen=seen, allow_partial=allow_partial)
 
 
 def end_session(session: str) -> op.EndSession:

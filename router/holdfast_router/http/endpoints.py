@@ -243,7 +243,7 @@ ENDPOINTS: Final[tuple[Endpoint, ...]] = (
         ask.SessionKept, Operations.keep_session, body=ask.KeepSessionOptions, errors=(errors.SessionLost,),
         example={"seen": "1:3,2:0"}, told={
             **_SESSION, "seen": "1:4,2:0", "locks": [_HELD],
-            "lost": [{"name": "orders/8", "token": 43, "reason": "stolen"}], "more_lost": False,
+            "lost": [{"name": "orders/8", "token": 43, "reason": "stolen"}], "more_lost": False, "partial": False,
         },
     ),
     Endpoint(

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 from contextlib import nullcontext
+from functools import partial
 from math import inf
 from typing import Final
 
@@ -16,7 +17,7 @@ from holdfast._util.wait_for_release import until_let_go
 from holdfast.core.client import ClientCore
 from holdfast.core.lock import Hold, Listener
 from holdfast.core.refusals import refusal
-from holdfast.errors import HoldfastError, InvalidArgument, LockLost, NotHeld, Unavailable, after_a_change
+from holdfast.errors import HoldfastError, InvalidArgument, LockLost, NotHeld, SessionLost, Unavailable, after_a_change
 from holdfast.protocol.frames import BY_HOLDER, FOR_OTHER, Kind, LockPage, LockView, Options, Reason, Status
 from holdfast.protocol.levels import COORDINATING, HARDENED, is_lifted
 from holdfast.protocol.limits import TTL_MS_MAX
@@ -48,6 +49,7 @@ from .requests import (
     lock_state,
 )
 from .resumable import HeldNames, HoldSecrets, ResumableHolding
+from .session_parts import Leaders, Parts
 from .sessions import check_unsealed, keep_part
 from .signed_text import CURSOR, SESSION, Cursor, SessionKey, TextSigner
 
@@ -69,7 +71,9 @@ class LockOperations:
         holding_core_of: Callable[[int], ClientCore],
         signer: TextSigner,
         secrets: HoldSecrets,
+        leaders: Leaders = dict,
     ) -> None:
+        self._leaders = leaders
         self._core_of = core_of
         self._holding_core_of = holding_core_of
         self._signer = signer
@@ -91,11 +95,18 @@ class LockOperations:
         if session is not None:
             await check_unsealed(core, session)
         hold = _hold_for(caller, core, asked, ttl_ms, options)
-        token, until_ms = await _had(hold)
+        try:
+            token, until_ms = await _had(hold)
+        except SessionLost:
+            if session is None or not session.has_notes:
+                raise
+            await Parts(core, session, self._leaders).reopen(hold.group)
+            hold = _hold_for(caller, core, asked, ttl_ms, options)
+            token, until_ms = await _had(hold)
         try:
             with after_a_change() if asked.steal else nullcontext():
                 if session is not None:
-                    until_ms = await _hand_over(core, hold, session.reference)
+                    until_ms = await _hand_over(Parts(core, session, self._leaders), hold)
                     await check_unsealed(core, session)
                 more_ms = caller.drift_ms(core.clock())
                 if more_ms > ttl_ms * DRIFT_PART_MAX:
@@ -275,9 +286,14 @@ async def _had(hold: Hold, listener: Listener | None = None) -> tuple[int, float
     return hold.token, until_ms
 
 
-async def _hand_over(core: ClientCore, hold: Hold, session: bytes) -> float:
-    """Move the hold to a session, and return the session's lease deadline."""
-    answer = await ask(core, Kind.RENEW, hold.name, hold.token, Options(session=session))
+async def _hand_over(parts: Parts, hold: Hold) -> float:
+    """Move the hold to a session, and return the session's lease deadline in the lock's shard group."""
+    move = partial(ask, parts.core, Kind.RENEW, hold.name, hold.token, Options(session=parts.key.reference))
+    answer = await move()
+    is_announced = answer.detail is True
+    if answer.status == Status.OK and parts.key.has_notes and not is_announced:
+        await parts.announce(hold.group)
+        answer = await move()  # This confirms that the part that was extended still has the hold.
     if answer.status != Status.OK:
         raise _why_not(answer, hold.name, hold.token)
     return answer.until_ms

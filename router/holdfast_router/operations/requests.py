@@ -310,6 +310,10 @@ class KeepSessionOptions(Asked, frozen=True, kw_only=True):
             description="The `seen` value from the previous response. If nothing has changed, `locks` is omitted.",
         ),
     ] = ""
+    allow_partial: Annotated[
+        bool, Meta(description="Succeed even if some locks cannot be renewed because their shard group is down. Set it"
+                   " only if you keep a deadline for each lock, and handle `partial` in the response."),
+    ] = False  # fmt: skip
 
 
 class KeepSession(KeepSessionOptions, frozen=True, kw_only=True):
@@ -369,6 +373,10 @@ class SessionKept(SessionGrant, frozen=True, kw_only=True):
     more_lost: Annotated[
         bool, Meta(description="True if `lost` may be incomplete, for example because `seen` was omitted. In that case"
                    " also stop relying on every lock that was granted before this request and is not in `locks`."),
+    ] = False  # fmt: skip
+    partial: Annotated[
+        bool, Meta(description="True if a shard group was left out, which requires `allow_partial`. `expires_in_ms`"
+                   " then applies only to the locks in `locks`. Every other lock keeps its previous deadline."),
     ] = False  # fmt: skip
 
 

@@ -124,8 +124,9 @@ class Operations:
         self._read_refusal = read_refusal
         signer = TextSigner(secret)
         self._bulkheads = Bulkheads(groups, table, signer, self._admission, budgets)
-        self._locks = LockOperations(self._core_of, self._holding_core_of, signer, HoldSecrets(secret))
-        self._sessions = SessionOperations(self._core_of, signer, longest_ttl_ms)
+        secrets = HoldSecrets(secret)
+        self._locks = LockOperations(self._core_of, self._holding_core_of, signer, secrets, lambda: groups.leaders)
+        self._sessions = SessionOperations(self._core_of, signer, longest_ttl_ms, lambda: groups.leaders)
 
     def caller(self, key: str, address: str = "", request: bytes = b"") -> Caller:
         """Authenticate an API key and return its caller. Raises ``Unauthenticated`` or ``Forbidden``."""

@@ -1,36 +1,36 @@
-"""Operations on sessions. A session has one lease, called a part, in every group. Parts are addressed by the session
-id, so any router can serve any session.
-
-A session is opened in all groups at once. A missing part therefore always means that the session is lost, and never
-that the session has yet to reach that group.
+"""Operations on sessions. A session has one lease, called a part, in each group. Parts are addressed by the session
+id, so any router can serve any session. :mod:`.session_parts` has the rules for a group that is down.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Iterable
-from contextlib import AbstractContextManager, nullcontext
+from collections.abc import Callable, Iterable, Mapping
+from contextlib import suppress
 from functools import partial
 from hashlib import blake2b
-from typing import Final, TypeVar
+from typing import Final
 
 import msgspec
 from msgspec import UNSET, Struct, UnsetType
+from msgspec.structs import replace
 
 from holdfast._util.arguments import metadata_of
 from holdfast.core.batch import NOBODY
 from holdfast.core.client import ClientCore
-from holdfast.core.lease import GroupClient, reason_of
+from holdfast.core.lease import GroupClient
 from holdfast.core.refusals import refusal
-from holdfast.errors import HoldfastError, InvalidArgument, OutcomeUnknown, SessionLost, Unavailable, after_a_change
+from holdfast.errors import InvalidArgument, OutcomeUnknown, SessionLost, Unavailable, after_a_change
 from holdfast.protocol.frames import WITHOUT_ROWS, HoldsView, Kind, Options, Reason, SessionPage, Status, encode
 from holdfast.protocol.levels import HARDENED, is_lifted
 from holdfast.protocol.limits import INCARNATION_BYTES, SESSION_ID_BYTES, TOKEN_MAX
 from holdfast.protocol.permissions import check_permission
+from holdfast.protocol.session_notes import Note, PartView
 from holdfast.protocol.tenants import KeyRole
 
+from ..dispatch.groups import META_GROUP
 from .callers import Caller
-from .local_link import Answer, ask, gather_page
+from .local_link import ask, gather_page
 from .requests import (
     CreateSession,
     Done,
@@ -44,16 +44,14 @@ from .requests import (
     SessionList,
     session_state,
 )
+from .session_parts import OPENING_MS, Leaders, Parts, Responses, Survey, ended, why_over
 from .signed_text import CURSOR, SESSION, Cursor, SessionKey, TextSigner
 
-T = TypeVar("T")
+TRANSIT_PART: Final = 4
+"""A keepalive that leaves out a group promises ``1 / TRANSIT_PART`` of the TTL less.
 
-OPENING_MS: Final = 5_000
-"""The initial TTL of a session that is opened with a request id. The session must be opened in all groups within this
-time.
-
-The TTL is longer than a leader election. It is kept short because a session that one group rejects still counts against
-the quota in the other groups until it expires.
+The response makes the caller drop any lock in that group that the notes do not mention, but only if the caller had
+received the grant before it sent the keepalive. This margin covers a grant that was still in transit.
 """
 
 _DIGITS_MAX: Final = len(str(TOKEN_MAX))
@@ -61,66 +59,67 @@ _DIGITS_MAX: Final = len(str(TOKEN_MAX))
 
 class SessionOperations:
     def __init__(
-        self, core_of: Callable[[int], ClientCore], signer: TextSigner, longest_ttl_ms: Callable[[int], int]
+        self,
+        core_of: Callable[[int], ClientCore],
+        signer: TextSigner,
+        longest_ttl_ms: Callable[[int], int],
+        leaders: Leaders = dict,
     ) -> None:
         """Create the operations. ``longest_ttl_ms`` returns a tenant's maximum TTL, as last known to this router."""
         self._core_of = core_of
         self._signer = signer
         self._longest_ttl_ms = longest_ttl_ms
+        self._leaders = leaders
 
     async def create(self, caller: Caller, asked: CreateSession) -> SessionGrant:
-        """Create a session in all groups.
+        """Create a session in all groups, or from level 5 on in all groups but one.
 
-        Raises ``QuotaExceeded``, or ``Unavailable`` if a group did not respond. In both cases no session is created.
+        Raises ``QuotaExceeded``, or ``Unavailable`` if too few groups responded. In both cases no session is created.
         """
         check_permission(caller.principal, KeyRole.LOCKS)
         core = self._core_of(caller.tenant)
         number = caller.request or core.rng.randbytes(SESSION_ID_BYTES)
-        options = Options(session=number, metadata=metadata_of(asked.metadata))
+        parts = Parts(core, SessionKey(number, asked.ttl_ms), self._leaders)
+        metadata = metadata_of(asked.metadata)
         if caller.request:
-            key, until_ms = await _open_once(core, options, asked.ttl_ms, self._longest_ttl_ms(caller.tenant))
+            # Check the quota here: the short initial TTL always passes it, and keepalives are shortened silently.
+            if asked.ttl_ms > (longest_ms := self._longest_ttl_ms(caller.tenant)):
+                raise refusal(Status.QUOTA_TTL, longest_ms, "", None)
+            until_ms = await _open(parts, metadata, is_shared=True)
         else:
-            key, until_ms = SessionKey(number, asked.ttl_ms), await self._open(core, options, asked.ttl_ms)
-            caller.untold.append(partial(self._take_back, core, number))
-        text = self._signer.sign(caller.tenant, SESSION, key)
+            try:
+                until_ms = await _open(parts, metadata, is_shared=False)
+            except BaseException:
+                _take_back(core, number)
+                raise
+            caller.untold.append(partial(_take_back, core, number))
         return SessionGrant(
-            session=text,
+            session=self._signer.sign(caller.tenant, SESSION, parts.key),
             id=number.hex(),
             ttl_ms=asked.ttl_ms,
             expires_in_ms=caller.expires_in_ms(until_ms),
             seen=_seen({group.number: 0 for group in core.all_groups()}),
         )
 
-    async def _open(self, core: ClientCore, options: Options, ttl_ms: int) -> float:
-        """Open the session in all groups, and return the earliest lease deadline."""
-        try:
-            answers = await _everywhere(core, Kind.OPEN, options, ttl_ms)
-            _check_opened(answers, Status.OK)
-        except BaseException:
-            self._take_back(core, options.session)
-            raise
-        return min(answer.until_ms for answer in answers)
-
-    def _take_back(self, core: ClientCore, number: bytes) -> None:
-        """End a session that the caller will never receive, in every reachable group. In the other groups it is left to
-        expire."""
-        for group in core.all_groups():
-            group.writes.call(NOBODY, int(Kind.END), options=Options(session=number, now=True))
-
     async def keep(self, caller: Caller, asked: KeepSession) -> SessionKept:
-        """Extend a session and report its held and lost locks. Raises ``SessionLost`` if it has ended in any group."""
+        """Extend a session in every reachable group, and report its held and lost locks.
+
+        Raises ``SessionLost`` if the session has ended. Unless ``allow_partial`` is set, raises ``Unavailable`` if the
+        session may hold a lock in a group that did not respond.
+        """
         check_permission(caller.principal, KeyRole.LOCKS)
         known = _changes_of(asked.seen)
-        key = self._opened(caller, asked.session)
-        core = self._core_of(caller.tenant)
+        parts = self._parts(caller, asked.session)
+        core, key = parts.core, parts.key
         await check_unsealed(core, key)
-        parts = await _keep_parts(core, key, known)
+        kept = await _keep_parts(parts, asked, known)
+        is_whole = not (kept.silent or kept.missing)
         locks: list[HeldLock] | UnsetType = UNSET
         lost: list[LostLock] = []
         more_lost = False
-        has_news = not asked.seen or any(part.changed for part in parts)
+        has_news = not asked.seen or not is_whole or any(one.status == Status.CHANGED for one in kept.answers.values())
         with after_a_change():
-            views = await _views(core, key.reference, 0) if has_news else {}
+            views = await _views(core, key.reference, 0, kept.answers) if has_news else {}
             await check_unsealed(core, key)
         if has_news:
             prefix = caller.principal.prefix
@@ -133,34 +132,56 @@ class SessionOperations:
             # Do not acknowledge losses that this API key may not see, because they must still be reported to another
             # key.
             known |= {number: view.change for number, view in views.items() if len(shown[number]) == len(view.lost)}
+        # Use the deadlines from before the locks were listed. A lock lost since then cannot pass on any earlier.
+        until_ms = min(answer.until_ms for answer in kept.answers.values())
+        if not is_whole and not asked.allow_partial:
+            # The notes may lack a lock that an older router granted, or that was granted while no other part was up.
+            more_lost = True
+            until_ms -= key.ttl_ms / TRANSIT_PART
         return SessionKept(
             session=asked.session,
             id=key.session.hex(),
             ttl_ms=key.ttl_ms,
-            # Use the deadlines from before the locks were listed. A lock lost since then cannot pass on any earlier.
-            expires_in_ms=caller.expires_in_ms(min(part.until_ms for part in parts)),
+            expires_in_ms=caller.expires_in_ms(until_ms),
             seen=_seen(known),
             locks=locks,
             lost=lost,
             more_lost=more_lost,
+            partial=asked.allow_partial and not is_whole,
         )
 
     async def end(self, caller: Caller, asked: EndSession) -> Done:
-        """End a session in all groups. Raises ``SessionLost`` if it had already ended in every group."""
+        """End a session in every reachable group.
+
+        Raises ``SessionLost`` if it had already ended, and ``OutcomeUnknown`` if it may still hold a lock in a group
+        that did not respond.
+        """
         check_permission(caller.principal, KeyRole.LOCKS)
-        session = self._opened(caller, asked.session)
-        core = self._core_of(caller.tenant)
-        if session.incarnation and not session.is_sealed:
+        parts = self._parts(caller, asked.session)
+        core, key = parts.core, parts.key
+        survey: Survey | None = None
+        with suppress(SessionLost):  # The session has ended in one group, but its other parts must still be ended.
+            survey = await parts.survey() if key.has_notes else None
+        if key.incarnation and not key.is_sealed:
             try:
-                views = await _views(core, session.session, WITHOUT_ROWS)
+                views = await _views(core, key.session, WITHOUT_ROWS)
             except SessionLost:
-                pass  # The session has ended in one group, but its other parts must still be ended.
+                pass
             else:
-                _check_incarnation(session, views)
-        options = Options(session=session.reference, now=True)
-        answers = await _everywhere(core, Kind.END, options, 0)
-        if all(answer.status != Status.OK for answer in answers):
-            raise _why_over(answers[0])
+                _check_incarnation(key, views)
+        empty = set() if survey is None else {number for number in survey.silent if not survey.note(number).holds}
+        options = Options(session=key.reference, now=True)
+        done = await parts.each(lambda group: ask(core, Kind.END, options=options, group=group), insist=not empty)
+        errors = [error for number, error in done.silent.items() if number not in empty]
+        if not any(answer.status == Status.OK for answer in done.answers.values()):
+            done.check()
+            if done.silent and not (key.has_notes and survey is None):
+                raise next(iter(done.silent.values()))
+            raise ended()
+        if errors:
+            raise OutcomeUnknown(
+                f"the session was ended in some groups, and its locks in the others stay until it expires: {errors[0]}"
+            )
         return Done()
 
     async def list(self, caller: Caller, asked: ListSessions) -> SessionList:
@@ -178,50 +199,149 @@ class SessionOperations:
         # List only ids. A session handle would let the reader use and end the session.
         return SessionList(sessions=[session_state(view, group) for group, view in views], cursor=cursor)
 
-    def _opened(self, caller: Caller, text: str) -> SessionKey:
-        return self._signer.verify(caller.tenant, SESSION, text, SessionKey)
+    def _parts(self, caller: Caller, text: str) -> Parts:
+        key = self._signer.verify(caller.tenant, SESSION, text, SessionKey)
+        return Parts(self._core_of(caller.tenant), key, self._leaders)
 
 
-async def _open_once(core: ClientCore, options: Options, ttl_ms: int, longest_ms: int) -> tuple[SessionKey, float]:
-    """Open the single session that all attempts of a request share, and return its key and lease deadline.
+def _take_back(core: ClientCore, number: bytes) -> None:
+    """End a session that the caller will never receive, in every reachable group. In the other groups it is left to
+    expire."""
+    for group in core.all_groups():
+        group.writes.call(NOBODY, int(Kind.END), options=Options(session=number, now=True))
 
-    A failure is not rolled back, because the caller of another attempt may already hold locks in the session. Instead,
-    the session starts with a short TTL and gets its full TTL only once it is open in every group. If one group rejects
-    the session, it soon expires in the others.
+
+async def _open(parts: Parts, metadata: bytes, *, is_shared: bool) -> float:
+    """Open a session, complete ``parts.key``, and return the lease deadline.
+
+    ``is_shared`` means that all attempts of the request open the same session. A failure is then not rolled back,
+    because the caller of another attempt may already hold locks in the session. Instead, the session starts with a
+    short TTL. If one group rejects the session, it soon expires in the others.
     """
-    # Check the quota here: the short initial TTL always passes it, and keepalives are shortened silently.
-    if ttl_ms > longest_ms:
-        raise refusal(Status.QUOTA_TTL, longest_ms, "", None)
-    opened = await _everywhere(core, Kind.OPEN, options, min(ttl_ms, OPENING_MS))
-    _check_opened(opened, Status.OK, Status.INVALID)
+    core = parts.core
+    ttl_ms = min(parts.key.ttl_ms, OPENING_MS) if is_shared else parts.key.ttl_ms
+    opened = await parts.each(lambda group: parts.open(group, metadata, ttl_ms))
+    can_seal = all(core.group(number).level >= HARDENED for number in opened.answers)
+    with opened.as_change():
+        if opened.answers and len(opened.silent) > (1 if can_seal else 0):
+            again = await parts.each(lambda group: parts.open(group, metadata, ttl_ms), opened.silent, insist=True)
+            opened.answers |= again.answers
+            opened.silent = again.silent
+            can_seal = all(core.group(number).level >= HARDENED for number in opened.answers)
+        opened.check(Status.OK, Status.INVALID)  # INVALID means that an earlier attempt has opened the part.
+        if not opened.answers or len(opened.silent) > (1 if can_seal else 0):
+            opened.require(opened.silent)
     try:
         with after_a_change():
-            views = await _views(core, options.session, WITHOUT_ROWS)
-            can_seal = all(group.level >= HARDENED for group in core.all_groups())
-            key = SessionKey(options.session, ttl_ms, _incarnation(views), can_seal)
-            kept = await _all_of(_confirm(core, group, key, views[group.number]) for group in core.all_groups())
+            if can_seal:
+                kept = await _seal(parts, opened, is_shared=is_shared)
+            else:
+                if is_shared:
+                    incarnation = _incarnation(await _views(core, parts.key.session, WITHOUT_ROWS))
+                    parts.key = replace(parts.key, incarnation=incarnation)
+                kept = _whole(await parts.each(parts.keep, insist=True))
     except SessionLost:
-        if any(map(_is_ok, opened)):
+        if any(answer.status == Status.OK for answer in opened.answers.values()):
             raise Unavailable("part of the session ended before it was open in all groups: try again") from None
         raise
-    return key, min(part.until_ms for part in kept)
+    return min(answer.until_ms for answer in kept.answers.values())
 
 
-async def _confirm(core: ClientCore, group: GroupClient, key: SessionKey, view: HoldsView) -> Kept:
-    """Extend the session to its full TTL in the group that ``view`` came from. If the group supports SEAL, also store
-    the session's incarnation there."""
-    if not key.is_sealed or view.opened_by is None:
-        return await keep_part(core, group, key, 0)
-    client, lease = view.opened_by
-    options = Options(session=key.reference)
-    return _kept(await ask(core, Kind.SEAL, "", client, options, group=group, ttl_ms=key.ttl_ms, lease=lease))
+async def _seal(parts: Parts, opened: Responses, *, is_shared: bool) -> Responses:
+    """Store the session's incarnation in the parts that were opened, and extend them to the full TTL."""
+    read = _whole(await parts.each(parts.read_any, opened.answers, insist=True))
+    views = {number: msgspec.convert(answer.detail, PartView) for number, answer in sorted(read.answers.items())}
+    incarnation = _incarnation(views) if is_shared else b""
+    earlier = next((view.incarnation for view in views.values() if view.incarnation), incarnation)
+    last_group = max(group.number for group in parts.core.all_groups())
+    parts.key = SessionKey(
+        parts.key.session, parts.key.ttl_ms, earlier, True, last_group, max(opened.silent, default=0)
+    )
+    if earlier != incarnation:
+        # An earlier attempt created the session with other parts. The new parts must not replace any that have ended.
+        kept = await _keep_parts(parts, KeepSession(session=""), {})
+        parts.key = replace(parts.key, absent_group=max((*kept.silent, *kept.missing), default=0))
+        return kept
+    notes = dict.fromkeys(opened.silent, Note(is_excused=True))
+    return _whole(await parts.each(lambda group: parts.seal(group, views[group.number], notes), views, insist=True))
 
 
-def _check_opened(answers: list[Answer], *fine: Status) -> None:
-    with _after(answers):
-        for answer in answers:
-            if answer.status not in fine:
-                raise refusal(answer.status, answer.detail, "", None)
+def _whole(responses: Responses) -> Responses:
+    """Return the responses if every group has responded and has the part, and raise an error otherwise."""
+    responses.check(Status.OK, Status.CHANGED)
+    if responses.missing:
+        raise ended()
+    responses.require(responses.silent)
+    return responses
+
+
+async def _keep_parts(parts: Parts, asked: KeepSession, known: Mapping[int, int]) -> Responses:
+    """Extend the reachable parts, and update their notes. Raise an error unless the caller can do without the rest."""
+    seen = known if asked.seen else None
+
+    async def attempt(*, insist: bool) -> tuple[Responses, Survey | None, list[int]]:
+        kept = await parts.each(lambda group: parts.keep(group, known.get(group.number, 0)), insist=insist)
+        with kept.as_change():
+            survey = await _survey_if_needed(parts, kept)
+            return kept, survey, [] if asked.allow_partial else _needed(kept, survey, seen)
+
+    kept, survey, needed = await attempt(insist=False)
+    if needed or (survey is not None and await _reopen(parts, survey, seen)):
+        with kept.as_change():
+            kept, survey, needed = await attempt(insist=bool(needed))
+    with kept.as_change():
+        kept.require(needed)
+    if survey is not None and (news := survey.news()):
+        await parts.write(news, survey.parts)
+    return kept
+
+
+async def _survey_if_needed(parts: Parts, kept: Responses) -> Survey | None:
+    """Check the responses to a keepalive, and read the notes unless every part was extended and nothing has changed.
+
+    Parts that fail in the meantime are moved out of ``kept.answers``.
+    """
+    kept.check(Status.OK, Status.CHANGED)
+    if not parts.key.has_notes:
+        if kept.missing:
+            raise ended()
+        kept.require(() if kept.answers else kept.silent)
+        return None
+    # The detail says whether the part excuses another, and names the highest group that it has a note about.
+    if not (kept.missing or kept.silent) and all(
+        answer.status == Status.OK
+        and not (answer.detail and (answer.detail[0] or answer.detail[1] not in kept.answers))
+        for answer in kept.answers.values()
+    ):
+        return None
+    survey = await parts.survey(kept)
+    kept.answers = {number: kept.answers[number] for number in survey.parts}
+    kept.missing, kept.silent = survey.missing, survey.silent
+    return survey
+
+
+def _needed(kept: Responses, survey: Survey | None, seen: Mapping[int, int] | None) -> list[int]:
+    """Return the groups that did not respond, and in which the caller may rely on a lock.
+
+    Raises ``SessionLost`` if the caller may rely on a lock of a missing part.
+    """
+    if survey is not None and any(survey.may_hold(number, seen) for number in kept.missing):
+        raise ended()
+    if survey is None or len(kept.silent) > 1:  # The notes about one group may all be in another that is down.
+        return list(kept.silent)
+    return [number for number in kept.silent if survey.may_hold(number, seen)]
+
+
+async def _reopen(parts: Parts, survey: Survey, seen: Mapping[int, int] | None) -> bool:
+    """Try to open the missing parts, so that the session survives the next outage. Return whether any was opened."""
+    numbers = [number for number in survey.missing if not survey.may_hold(number, seen)]
+    if not numbers or parts.is_down(META_GROUP):  # Routers refuse OPEN while the meta group is down.
+        return False
+    with suppress(TimeoutError):
+        async with asyncio.timeout(parts.patience_s):
+            openings = (parts.reopen(parts.core.group(number)) for number in numbers)
+            return None in await asyncio.gather(*openings, return_exceptions=True)
+    return False
 
 
 class Kept(Struct, frozen=True):
@@ -233,23 +353,30 @@ class Kept(Struct, frozen=True):
 async def keep_part(core: ClientCore, group: GroupClient, key: SessionKey, change: int) -> Kept:
     """Extend a session by its TTL in one group. ``change`` is the last change number that the session's owner has
     seen."""
-    options = Options(session=key.reference)
-    return _kept(await ask(core, Kind.KEEPALIVE, "", change, options, group=group, ttl_ms=key.ttl_ms))
-
-
-def _kept(answer: Answer) -> Kept:
+    answer = await Parts(core, key, dict).keep(group, change)
     if answer.status not in (Status.OK, Status.CHANGED):
-        raise _why_over(answer)
+        raise why_over(answer)
     return Kept(answer.until_ms, answer.status == Status.CHANGED)
 
 
-async def _views(core: ClientCore, session: bytes, token: int) -> dict[int, HoldsView]:
-    """Return the session's state in each group, by group number."""
-    return dict(await _all_of(_holds(core, group, session, token) for group in core.all_groups()))
+async def _views(
+    core: ClientCore, session: bytes, token: int, numbers: Iterable[int] | None = None
+) -> dict[int, HoldsView]:
+    """Return the session's state in these groups, or in all groups, by group number.
+
+    If any read fails, the first error is raised after all have finished.
+    """
+    groups = core.all_groups() if numbers is None else map(core.group, numbers)
+    views: dict[int, HoldsView] = {}
+    for result in await asyncio.gather(*(_holds(core, one, session, token) for one in groups), return_exceptions=True):
+        if isinstance(result, BaseException):
+            raise result
+        views[result[0]] = result[1]
+    return views
 
 
-def _incarnation(views: dict[int, HoldsView]) -> bytes:
-    """Compute :attr:`SessionKey.incarnation` from the session's state in all groups."""
+def _incarnation(views: Mapping[int, HoldsView | PartView]) -> bytes:
+    """Compute :attr:`SessionKey.incarnation` from the parts with which the session was created."""
     parts = [view.opened_by for view in views.values()]
     return b"" if None in parts else blake2b(encode(parts), digest_size=INCARNATION_BYTES).digest()
 
@@ -311,60 +438,3 @@ def _changes_of(seen: str) -> dict[int, int]:
         if not (number.isascii() and number.isdecimal() and len(number) <= _DIGITS_MAX):
             raise InvalidArgument("seen is malformed: pass it exactly as you got it")
     return {int(group): min(int(change), TOKEN_MAX) for group, _, change in pairs}
-
-
-async def _everywhere(core: ClientCore, kind: Kind, options: Options, ttl_ms: int) -> list[Answer]:
-    """Send an operation to all groups and return their responses.
-
-    If any call fails, the first error is raised after all calls have finished. If an END succeeded in only some groups,
-    :class:`OutcomeUnknown` is raised.
-    """
-    groups = core.all_groups()
-    ended = await asyncio.gather(
-        *(ask(core, kind, options=options, group=group, ttl_ms=ttl_ms) for group in groups), return_exceptions=True
-    )
-    for error in ended:
-        if isinstance(error, HoldfastError) and kind == Kind.END and any(map(_is_ok, ended)):
-            raise OutcomeUnknown(f"the session was ended in some groups and may live on in others: {error}; try again")
-    with _after(ended):
-        return _unless_failed(ended)
-
-
-async def _all_of(asked: Iterable[Awaitable[T]]) -> list[T]:
-    """Await all calls and return their results. If any call fails, raise the first error after all have finished."""
-    return _unless_failed(await asyncio.gather(*asked, return_exceptions=True))
-
-
-async def _keep_parts(core: ClientCore, key: SessionKey, known: dict[int, int]) -> list[Kept]:
-    groups = core.all_groups()
-    ended = await asyncio.gather(
-        *(keep_part(core, group, key, known.get(group.number, 0)) for group in groups), return_exceptions=True
-    )
-    with _after(ended):
-        return _unless_failed(ended)
-
-
-def _after(ended: Iterable[Answer | Kept | BaseException]) -> AbstractContextManager[None]:
-    """Return a context manager that marks errors as not definite (the request may have had an effect) if any group has
-    already applied the operation."""
-    return after_a_change() if any(isinstance(each, Kept) or _is_ok(each) for each in ended) else nullcontext()
-
-
-def _unless_failed(ended: list[T | BaseException]) -> list[T]:
-    found: list[T] = []
-    for result in ended:
-        if isinstance(result, BaseException):
-            raise result
-        found.append(result)
-    return found
-
-
-def _is_ok(answer: Answer | Kept | BaseException) -> bool:
-    return isinstance(answer, Answer) and answer.status == Status.OK
-
-
-def _why_over(answer: Answer) -> HoldfastError:
-    if answer.status == Status.LEASE_ENDED:
-        reason, text = reason_of(answer.detail)
-        return SessionLost(reason, (), text)
-    return refusal(answer.status, answer.detail, "", None)

@@ -9,6 +9,7 @@ import msgspec
 
 from holdfast.errors import InvalidArgument
 from holdfast.protocol.frames import decoder, encode
+from holdfast.protocol.limits import INCARNATION_BYTES
 from holdfast.protocol.signing import signed, signing_key, verified
 
 T = TypeVar("T", bound=msgspec.Struct)
@@ -27,11 +28,23 @@ class SessionKey(msgspec.Struct, array_like=True, frozen=True, omit_defaults=Tru
     is_sealed: bool = False
     """True if the groups have stored the session's incarnation and check it themselves. This requires level 5 or
     later."""
+    last_group: int = 0
+    """The highest group number when the session was created, or 0 if the session's parts keep no notes."""
+    absent_group: int = 0
+    """The group that was down when the session was created, or 0."""
 
     @property
     def reference(self) -> bytes:
         """The bytes that identify the session in operations."""
-        return self.session + self.incarnation if self.is_sealed else self.session
+        return self.session + self.incarnation.ljust(INCARNATION_BYTES, b"\0") if self.is_sealed else self.session
+
+    @property
+    def has_notes(self) -> bool:
+        return self.last_group > 0
+
+    def was_opened_in(self, group: int) -> bool:
+        """Return whether the session had a part in this group from the start."""
+        return group <= self.last_group and group != self.absent_group
 
 
 class Cursor(msgspec.Struct, array_like=True, frozen=True):

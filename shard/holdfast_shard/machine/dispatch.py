@@ -183,7 +183,8 @@ class Dispatcher:
             on_behalf = lease if self._lock_table.level >= HARDENED else 0
             return self._release.release(client, slot, name, token, on_behalf)
         if kind == _KEEPALIVE:
-            return self._leases.keepalive(client, lease, options.session, known_change=token, ttl=ttl)
+            answer = self._leases.keepalive(client, lease, options.session, known_change=token, ttl=ttl)
+            return self._leases.with_notes(client, options, answer) if options.session else answer
         if kind == _RENEW:
             return self._leases.renew(client, slot, name, token, ttl, options.session)
         if kind == _CANCEL:
@@ -201,7 +202,7 @@ class Dispatcher:
         if kind == _PROCLAIM:
             return self._leases.proclaim(client, slot, name, token, options)
         if kind == _SEAL:
-            return self._leases.seal(client, opener=token, lease_number=lease, ttl=ttl, session_id=options.session)
+            return self._leases.seal(client, opener=token, lease_number=lease, ttl=ttl, options=options)
         if kind == _CLAIM:
             return self.claims.claim(client, seq, name, lease, ttl, wait, options, sdk_held=token > 0)
         if kind == _MARK:

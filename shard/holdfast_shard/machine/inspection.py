@@ -39,6 +39,7 @@ from holdfast.protocol.limits import (
     SLOTS,
     WAITERS_SHOWN_MAX,
 )
+from holdfast.protocol.session_notes import AS_PART, PartView
 
 from .account import TRIED
 from .base import ReadBudget
@@ -102,6 +103,8 @@ class Inspection:
                 part = self._lock_table.session(tenant, options.session)
                 if part is not None and part.deadline <= self._lock_table.clock:
                     part = None
+                if token == AS_PART and self._lock_table.level >= HARDENED:
+                    return _counted(_part(part, budget), before, budget)
                 is_brief = token == WITHOUT_ROWS
                 held = _head(part) if part is not None and is_brief else self._holds(part, _ENDED, budget)
                 return _counted((int(Status.OK), 0, 0, held), before, budget)
@@ -384,6 +387,15 @@ def _end_of(hold: Hold) -> tuple[int, int]:
     if hold.revocation is not None:
         return hold.revocation.reason, hold.revocation.until
     return hold.lease.revoked, hold.lease.deadline
+
+
+def _part(part: Session | None, budget: ReadBudget) -> Answer:
+    if part is None or part.revoked:
+        return (int(Status.LEASE_ENDED), 0, 0, [0, ""] if part is None else [part.revoked, part.text])
+    budget.bytes_left -= len(part.metadata) + len(part.notes)
+    opened_by = (part.client.number, part.number)
+    view = PartView(part.change, bool(part.held), opened_by, part.incarnation, part.metadata, part.notes)
+    return (int(Status.OK), 0, 0, view)
 
 
 def _head(lease: Lease) -> HoldsView:

@@ -2,19 +2,22 @@
 
 from __future__ import annotations
 
+from typing import Final
+
 from holdfast.protocol.frames import (
     SDK_HELD,
     Options,
     Reason,
     Status,
 )
-from holdfast.protocol.levels import DELEGATING, REVOKING
+from holdfast.protocol.levels import DELEGATING, HARDENED, REVOKING
 from holdfast.protocol.limits import (
     INCARNATION_BYTES,
     LEASES_PER_CLIENT_MAX,
     LOCKS_PER_SESSION_MAX,
     SESSION_ID_BYTES,
 )
+from holdfast.protocol.session_notes import OWN, later_note, pack_notes, unpack_notes
 
 from .lock_table import LockTable
 from .responses import (
@@ -41,6 +44,10 @@ from .rows import (
     Hold,
     Session,
 )
+
+CHANGES_PER_MS: Final = 1024
+"""The factor between the group clock and the first change number of a part that is opened late. That number is higher
+than the change numbers of all earlier parts of the session in this group."""
 
 
 class Leases:
@@ -70,19 +77,46 @@ class Leases:
         lock_table.open_session(client, lease_number, options.session, ttl, options.metadata)
         return (OK, 0, ttl, None)
 
-    def seal(self, client: Client, opener: int, lease_number: int, ttl: int, session_id: bytes) -> Answer:
+    def seal(self, client: Client, opener: int, lease_number: int, ttl: int, options: Options) -> Answer:
         """Set a session's incarnation, which distinguishes it from other sessions with the same id, and extend the
         session.
 
-        The session is the one that client ``opener`` opened as ``lease_number``.
+        The session is the one that client ``opener`` opened as ``lease_number``. A note about the part itself means
+        that the part is opened late, so it may have had a predecessor.
         """
+        session_id = options.session
         if len(session_id) != SESSION_ID_BYTES + INCARNATION_BYTES:
             return invalid(f"session must have {SESSION_ID_BYTES + INCARNATION_BYTES} bytes, got {len(session_id)}")
         part = self._lock_table.session(client.tenant, session_id[:SESSION_ID_BYTES])
         if part is not None and not part.incarnation and part.client.number == opener and part.number == lease_number:
             self._lock_table.touch_lease(part)
             part.incarnation = session_id[SESSION_ID_BYTES:]
-        return self.keepalive(client, 0, session_id, 0, ttl)
+            if OWN in unpack_notes(options.metadata):
+                part.change = part.forgotten = max(part.change, self._lock_table.clock * CHANGES_PER_MS)
+        return self.with_notes(client, options, self.keepalive(client, 0, session_id, 0, ttl))
+
+    def with_notes(self, client: Client, options: Options, answer: Answer) -> Answer:
+        """Store the notes of a successful keepalive by session id, and return its response.
+
+        If the part has notes, the detail of the response is [whether any part is excused, the highest noted group].
+        """
+        part = self._lock_table.session(client.tenant, options.session)
+        if part is None or self._lock_table.level < HARDENED or (answer[0] != OK and answer[0] != CHANGED):
+            return answer
+        if not part.notes and not options.metadata:
+            return answer
+        notes, added = unpack_notes(part.notes), unpack_notes(options.metadata)
+        if added:
+            self._lock_table.touch_lease(part)
+            own = added.pop(OWN, None)
+            if own is not None and own.holds and own.change == part.change:
+                part.is_announced = True
+            for group, note in added.items():
+                notes[group] = later_note(note, notes.get(group, note), is_excused=note.is_excused)
+            part.notes = pack_notes(notes) if notes else b""
+        if not notes:
+            return answer
+        return (answer[0], answer[1], answer[2], [any(note.is_excused for note in notes.values()), max(notes)])
 
     def keepalive(self, client: Client, lease_number: int, session_id: bytes, known_change: int, ttl: int) -> Answer:
         """Extend a lease, identified by ``session_id`` or, if that is empty, by ``lease_number``.
@@ -193,8 +227,11 @@ class Leases:
         if not mine:
             if session.size() >= LOCKS_PER_SESSION_MAX:
                 return refused(Status.TOO_MANY_LOCKS, LOCKS_PER_SESSION_MAX)
+            was_empty = not session.held
             lock_table.hand_over(hold, session)
-        return (OK, hold.token, session.deadline - lock_table.clock, None)
+            if was_empty:
+                session.is_announced = False
+        return (OK, hold.token, session.deadline - lock_table.clock, True if session.is_announced else None)
 
     def proclaim(self, client: Client, slot: int, name: str, token: int, options: Options) -> Answer:
         """Change the metadata of the hold with this token."""

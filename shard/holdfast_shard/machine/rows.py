@@ -268,8 +268,8 @@ class Session(Lease):
     """The state of a session in this group: one lease that covers any number of holds and waiters."""
 
     __slots__ = (
-        "forgotten", "held", "held_by_seq", "incarnation", "lost", "metadata", "origins", "over", "revoked", "session",
-        "text", "ttl", "uncounted_holds", "uncounted_waiters", "waiting",
+        "forgotten", "held", "held_by_seq", "incarnation", "is_announced", "lost", "metadata", "notes", "origins",
+        "over", "revoked", "session", "text", "ttl", "uncounted_holds", "uncounted_waiters", "waiting",
     )  # fmt: skip
 
     def __init__(self, client: Client, number: int, session: bytes, ttl: int, deadline: int) -> None:
@@ -296,6 +296,10 @@ class Session(Lease):
         """The change number of the latest record that was removed from ``lost`` (level 5 and later)."""
         self.incarnation = b""
         """The value that distinguishes this session from others with the same id. SEAL sets it once."""
+        self.notes = b""
+        """The encoded notes about the session's parts in other groups (level 5 and later)."""
+        self.is_announced = False
+        """Whether another part has noted that this part holds locks, and this part has not been empty since."""
         self.origins: dict[int, tuple[int, int]] = {}
         """The (client, seq) of the original acquire of each hold that was handed over, by token (level 2 and later)."""
         self.over: list[int] | None = None

@@ -129,6 +129,8 @@ class SessionRow(Row):
     # From level 5 on:
     forgotten: int = 0
     incarnation: bytes = b""
+    notes: bytes = b""
+    is_announced: bool = False
 
 
 class ClientRow(Row):
@@ -468,7 +470,7 @@ def _session_row(lease: Session, level: int) -> _Fields:
         lease.client.tenant.number, lease.client.number, lease.number, lease.session, lease.ttl, lease.deadline,
         lease.change, lease.dead, lease.revoked, lease.text, lease.metadata, lease.lost,
     )  # fmt: skip
-    return (*row, lease.forgotten, lease.incarnation) if level >= HARDENED else row
+    return (*row, lease.forgotten, lease.incarnation, lease.notes, lease.is_announced) if level >= HARDENED else row
 
 
 def _lock_row(lock: Lock, level: int) -> _Fields:
@@ -688,6 +690,7 @@ class _Import:
         lease.change, lease.dead, lease.revoked, lease.text = row.change, row.dead, row.revoked, row.text
         lease.metadata, lease.lost = row.metadata, row.lost
         lease.forgotten, lease.incarnation = row.forgotten, row.incarnation
+        lease.notes, lease.is_announced = row.notes, row.is_announced
         client.leases[lease.number] = lease
         if not lease.dead:
             self._lock_table.put_session(lease)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import socket
 import time
 from collections.abc import AsyncIterator, Iterator
@@ -19,7 +20,7 @@ from holdfast.errors import AlreadyHeld, LockTimeout, Unavailable
 from holdfast.protocol.frames import Kind
 from holdfast.v1.locks_pb2 import AcquireRequest
 from holdfast_router.http import idempotency
-from holdfast_router.operations import locks, sessions
+from holdfast_router.operations import locks, session_parts
 from holdfast_router.operations.local_link import Answer, ask
 from holdfast_router.operations.requests import (
     Acquire,
@@ -179,21 +180,19 @@ async def test_lock_is_released_if_its_acquire_in_a_session_was_abandoned(
         await one.operations.acquire(node.caller(one), asked)
 
 
-async def test_session_that_opened_in_only_some_groups_has_an_unknown_outcome(
+async def test_session_that_fails_after_it_was_opened_has_an_unknown_outcome(
     node: Node, one: Router, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    for cut_off, definite in ((1, 2), True), ((2,), False):
+    for failing, definite in (Kind.OPEN, True), (Kind.SEAL, False):
 
-        async def asked(
-            core: ClientCore, kind: Kind, *, group: GroupClient, cut_off: tuple[int, ...] = cut_off, **given: Any
-        ) -> Answer:
-            if group.number in cut_off:
+        async def asked(core: ClientCore, kind: Kind, *given: Any, failing: Kind = failing, **named: Any) -> Answer:
+            if kind == failing:
                 raise Unavailable("no leader")
-            return await ask(core, kind, group=group, **given)
+            return await ask(core, kind, *given, **named)
 
-        monkeypatch.setattr(sessions, "ask", asked)
+        monkeypatch.setattr(session_parts, "ask", asked)
         with pytest.raises(Unavailable) as raised:
-            await one.operations.create_session(node.caller(one, request=REQUEST), CreateSession())
+            await one.operations.create_session(node.caller(one, request=os.urandom(16)), CreateSession())
         assert raised.value.definite is definite
 
 
@@ -201,17 +200,16 @@ async def test_keepalive_that_reached_only_some_groups_has_an_unknown_outcome(
     node: Node, one: Router, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     session = await session_of(node, one, wanted=True)
-    keep_part = sessions.keep_part
+    for number in range(20):
+        await one.operations.acquire(node.caller(one), Acquire(name=f"everywhere/{number}", session=session))
     for cut_off, definite in ((1, 2), True), ((2,), False):
 
-        async def keep(
-            core: ClientCore, group: GroupClient, *given: Any, cut_off: tuple[int, ...] = cut_off
-        ) -> sessions.Kept:
+        async def asked(*given: Any, group: GroupClient, cut_off: tuple[int, ...] = cut_off, **named: Any) -> Answer:
             if group.number in cut_off:
                 raise Unavailable("no leader")
-            return await keep_part(core, group, *given)
+            return await ask(*given, group=group, **named)
 
-        monkeypatch.setattr(sessions, "keep_part", keep)
+        monkeypatch.setattr(session_parts, "ask", asked)
         with pytest.raises(Unavailable) as raised:
             await one.operations.keep_session(node.caller(one), KeepSession(session=session))
         assert raised.value.definite is definite

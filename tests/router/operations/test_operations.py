@@ -32,7 +32,7 @@ from holdfast.errors import (
 from holdfast.protocol.administration import CreateTenant, DeleteTenant, SuspendTenant, TenantMade
 from holdfast.protocol.errors import Forbidden
 from holdfast.protocol.frames import Kind, LockPage, Options, Status
-from holdfast_router.operations import Caller, Operations, local_link, locks, sessions
+from holdfast_router.operations import Caller, Operations, local_link, locks, session_parts, sessions
 from holdfast_router.operations.local_link import Answer, ask
 from holdfast_router.operations.requests import (
     Acquire,
@@ -212,7 +212,7 @@ async def test_session_rejected_by_one_group_expires_and_can_be_retried(
     number, asked = b"refused at first", CreateSession(ttl_ms=60_000)
     with monkeypatch.context() as patch:
         patch.setattr(sessions, "OPENING_MS", 300)
-        patch.setattr(sessions, "ask", _refused_by_the_second)
+        patch.setattr(session_parts, "ask", _refused_by_the_second)
         for router in (one, two, one):
             with pytest.raises(QuotaExceeded, match="sessions"):
                 await router.operations.create_session(node.caller(router, request=number), asked)
@@ -273,7 +273,7 @@ async def test_session_that_expires_while_opening_can_be_retried(
 
     with monkeypatch.context() as patch:
         patch.setattr(sessions, "OPENING_MS", 200)
-        patch.setattr(sessions, "ask", slow)
+        patch.setattr(session_parts, "ask", slow)
         with pytest.raises(Unavailable, match="again"):
             await one.operations.create_session(node.caller(one, request=number), CreateSession())
     assert (await one.operations.create_session(node.caller(one, request=number), CreateSession())).id == number.hex()

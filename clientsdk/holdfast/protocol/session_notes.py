@@ -1,0 +1,63 @@
+"""The notes that each part of a session keeps about the session's parts in other groups (level 5 and later).
+
+Routers write and read the notes, so that they can serve a session while one of its groups is down. See
+``docs/internals/protocol.md``, Session notes.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from struct import Struct as Layout
+from typing import Final, NamedTuple
+
+from msgspec import Struct
+
+AS_PART: Final = 2
+"""The value in the token column of a HOLDS by session id that requests a :class:`PartView`."""
+NOTES_MAX: Final = 4096
+"""The highest group number that a note can describe."""
+OWN: Final = 0
+"""The group number of a note that is about the receiving part itself. Such a note is not stored."""
+
+_MARK: Final = b"\xff"
+_NOTE: Final = Layout("<HQ??")
+
+
+class Note(NamedTuple):
+    """What is known about a session's part in one group."""
+
+    change: int = 0
+    """The part's change number at the time of the note."""
+    holds: bool = False
+    """Whether the part held any lock at that change number."""
+    is_excused: bool = False
+    """Whether the session has continued without the part. The session then survives if the part is missing."""
+
+
+class PartView(Struct, array_like=True, frozen=True):
+    """The state of a session's part, without its locks."""
+
+    change: int
+    holds: bool
+    opened_by: tuple[int, int]
+    incarnation: bytes
+    metadata: bytes
+    notes: bytes
+
+
+def pack_notes(notes: Mapping[int, Note]) -> bytes:
+    """Encode notes by group number."""
+    return _MARK + b"".join(_NOTE.pack(group, *notes[group]) for group in sorted(notes))
+
+
+def unpack_notes(packed: bytes) -> dict[int, Note]:
+    """Decode the result of :func:`pack_notes`. Any other value contains no notes."""
+    if not packed.startswith(_MARK) or (len(packed) - len(_MARK)) % _NOTE.size:
+        return {}
+    rows = _NOTE.iter_unpack(packed[len(_MARK) :])
+    return {group: Note(change, holds, excused) for group, change, holds, excused in rows if group <= NOTES_MAX}
+
+
+def later_note(one: Note, other: Note, *, is_excused: bool) -> Note:
+    """Return the note that describes the later state of a part, with this value of ``is_excused``."""
+    return Note(*max(one[:2], other[:2]), is_excused)

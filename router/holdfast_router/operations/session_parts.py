@@ -1,0 +1,321 @@
+"""The parts of a session that is used over HTTP or gRPC, and the rules for serving it while a group is down.
+
+A session has one lease, called a part, in each group. A caller takes a successful keepalive as a renewal of all its
+locks, so a keepalive may leave out a group only if the session has no lock there. A group that is down cannot report
+that, and the other parts therefore keep notes about it (``docs/internals/architecture.md``, Sessions):
+
+- A lock is returned to the caller only after another part has noted that the lock's part holds locks.
+- A missing part means that the session has ended, unless the other parts have excused it.
+- An excused part is opened again only if it held no lock. The new part is usable only once it is sealed, so an OPEN
+  that arrives late cannot replace a part whose locks were lost.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Iterable, Mapping
+from contextlib import AbstractContextManager, nullcontext
+from typing import Final
+
+import msgspec
+
+from holdfast.core.client import ClientCore
+from holdfast.core.lease import GroupClient, reason_of
+from holdfast.core.refusals import refusal
+from holdfast.errors import HoldfastError, SessionLost, Unavailable, after_a_change
+from holdfast.protocol.frames import Kind, Options, Reason, Status
+from holdfast.protocol.session_notes import AS_PART, OWN, Note, PartView, later_note, pack_notes, unpack_notes
+
+from .local_link import Answer, ask
+from .signed_text import SessionKey
+
+Leaders = Callable[[], Mapping[int, int]]
+"""A function that returns the leader of each group, or 0 for a group that has none."""
+
+OPENING_MS: Final = 5_000
+"""The TTL of a part until it is sealed.
+
+The TTL is longer than a leader election. It is kept short because a session that one group rejects still counts against
+the quota in the other groups until it expires.
+"""
+PATIENCE_PART: Final = 8
+PATIENCE_MS_MIN: Final = 250
+PATIENCE_MS_MAX: Final = 1_000
+"""After the first group has responded, the others get ``1 / PATIENCE_PART`` of the session's TTL, within these
+limits."""
+
+
+class Responses:
+    """The outcome of one operation in several groups, by group number."""
+
+    def __init__(self) -> None:
+        self.answers: dict[int, Answer] = {}
+        """The responses of the groups that did not report a missing part."""
+        self.missing: set[int] = set()
+        self.silent: dict[int, HoldfastError] = {}
+        """The errors of the groups that did not respond."""
+
+    def require(self, groups: Iterable[int]) -> None:
+        """Raise the error of the first of these groups that did not respond."""
+        for number in groups:
+            if number in self.silent:
+                raise self.silent[number]
+
+    def check(self, *fine: Status) -> None:
+        """Raise the first rejection, which is a response with any other status."""
+        for answer in self.answers.values():
+            if answer.status not in fine:
+                raise why_over(answer)
+
+    def as_change(self) -> AbstractContextManager[None]:
+        """Return a context manager that marks errors as not definite if any group has applied the operation."""
+        is_applied = any(answer.status in (Status.OK, Status.CHANGED) for answer in self.answers.values())
+        return after_a_change() if is_applied else nullcontext()
+
+
+class Survey:
+    """What the reachable parts of a session know about all its parts."""
+
+    def __init__(self, key: SessionKey, read: Responses) -> None:
+        self._key = key
+        self.parts = {number: msgspec.convert(answer.detail, PartView) for number, answer in read.answers.items()}
+        self.missing = read.missing
+        self.silent = read.silent
+        self._stored = {number: unpack_notes(part.notes) for number, part in self.parts.items()}
+        self._notes: dict[int, Note] = {}
+        for notes in self._stored.values():
+            for number, note in notes.items():
+                other = self._notes.get(number, note)
+                self._notes[number] = later_note(note, other, is_excused=note.is_excused or other.is_excused)
+        for number, note in self._notes.items():
+            if note.holds and number not in self.parts and number not in self.missing:
+                # This also covers a new group that is not in this router's slot table yet.
+                self.silent.setdefault(number, _no_response(number))
+
+    def note(self, group: int) -> Note:
+        """Return the note about a group. A group that was added after the session was created starts out excused."""
+        return self._notes.get(group, Note(is_excused=group > self._key.last_group))
+
+    def check_alive(self) -> None:
+        """Raise ``SessionLost`` if the session has ended, or a group's error if no part could be reached."""
+        if self.parts:
+            if not all(self.note(number).is_excused for number in self.missing):
+                raise ended()
+        elif not self.silent or any(map(self._key.was_opened_in, self.missing)):
+            raise ended()
+        else:
+            raise next(iter(self.silent.values()))
+
+    def may_hold(self, group: int, known: Mapping[int, int] | None) -> bool:
+        """Return whether a caller that has seen these change numbers may rely on a lock in this group."""
+        note = self.note(group)
+        return note.holds or (known is not None and known.get(group, 0) != note.change)
+
+    def current(self) -> dict[int, Note]:
+        """Return an up-to-date note about every part. The notes excuse exactly the parts that were not reached."""
+        notes = {number: self.note(number)._replace(is_excused=True) for number in (*self.missing, *self.silent)}
+        for number, part in self.parts.items():
+            note = self.note(number)
+            now = note if note.holds and part.holds else Note(part.change, part.holds)
+            notes[number] = later_note(note, now, is_excused=False)
+        return notes
+
+    def news(self) -> dict[int, Note]:
+        """Return the current notes that some reachable part lacks."""
+        return {
+            about: note
+            for about, note in self.current().items()
+            if any(
+                stored.get(about, Note(is_excused=about > self._key.last_group)) != note
+                for number, stored in self._stored.items()
+                if number != about
+            )
+        }
+
+
+class Parts:
+    """Sends operations to the parts of one session."""
+
+    def __init__(self, core: ClientCore, key: SessionKey, leaders: Leaders) -> None:
+        self.core = core
+        self.key = key
+        self._leaders = leaders
+        self.patience_s = min(max(key.ttl_ms / PATIENCE_PART, PATIENCE_MS_MIN), PATIENCE_MS_MAX) / 1000
+
+    def is_down(self, group: int) -> bool:
+        return self._leaders().get(group) == 0
+
+    async def each(
+        self, call: Callable[[GroupClient], Awaitable[Answer]], groups: Iterable[int] | None = None, *,
+        insist: bool = False,
+    ) -> Responses:  # fmt: skip
+        """Run ``call`` for these groups, or for all groups, and return the responses.
+
+        Once one group has responded, a group without a leader is not waited for, and any other group only briefly. With
+        ``insist``, a group without a leader is waited for briefly, and any other group until its operation times out.
+        """
+        clients = self.core.all_groups() if groups is None else map(self.core.group, groups)
+        tasks = {group.number: asyncio.ensure_future(call(group)) for group in clients}
+        try:
+            await self._wait(tasks, insist=insist)
+        finally:
+            late = {number for number, task in tasks.items() if task.cancel()}
+            failures = {number: task.exception() for number, task in tasks.items() if number not in late}
+        found = Responses()
+        for number, task in tasks.items():
+            error = _no_response(number) if number in late else failures[number]
+            if isinstance(error, HoldfastError):
+                found.silent[number] = error
+            elif _is_missing(task.result()):
+                found.missing.add(number)
+            else:
+                found.answers[number] = task.result()
+        return found
+
+    async def _wait(self, tasks: Mapping[int, asyncio.Future[Answer]], *, insist: bool) -> None:
+        def pending(*, with_leader: bool = False) -> list[asyncio.Future[Answer]]:
+            return [
+                task for number, task in tasks.items() if not task.done() and not (with_leader and self.is_down(number))
+            ]
+
+        while pending() and not any(task.done() and task.exception() is None for task in tasks.values()):
+            await asyncio.wait(pending(), return_when=asyncio.FIRST_COMPLETED)
+        awaited = pending(with_leader=not insist)
+        while awaited:
+            await asyncio.wait(awaited, timeout=self.patience_s)
+            awaited = pending(with_leader=True) if insist else []
+
+    async def keep(self, group: GroupClient, change: int = 0, notes: Mapping[int, Note] | None = None) -> Answer:
+        """Extend the part in one group, acknowledge its losses up to ``change``, and store notes in it."""
+        options = Options(session=self.key.reference, metadata=_notes_for(group, notes))
+        return await ask(self.core, Kind.KEEPALIVE, "", change, options, group=group, ttl_ms=self.key.ttl_ms)
+
+    async def open(self, group: GroupClient, metadata: bytes, ttl_ms: int) -> Answer:
+        options = Options(session=self.key.session, metadata=metadata)
+        return await ask(self.core, Kind.OPEN, options=options, group=group, ttl_ms=ttl_ms)
+
+    async def seal(self, group: GroupClient, part: PartView, notes: Mapping[int, Note]) -> Answer:
+        """Make ``part`` the session's part in this group, extend it to the full TTL, and store notes in it."""
+        client, lease = part.opened_by
+        options = Options(session=self.key.reference, metadata=_notes_for(group, notes))
+        return await ask(self.core, Kind.SEAL, "", client, options, group=group, ttl_ms=self.key.ttl_ms, lease=lease)
+
+    async def read(self, group: GroupClient) -> Answer:
+        return await ask(self.core, Kind.HOLDS, "", AS_PART, Options(session=self.key.reference), group=group)
+
+    async def read_any(self, group: GroupClient) -> Answer:
+        """Read the part that has the session's id in this group, whether or not it is sealed."""
+        return await ask(self.core, Kind.HOLDS, "", AS_PART, Options(session=self.key.session), group=group)
+
+    async def survey(self, after: Responses | None = None, *, insist: bool = False) -> Survey:
+        """Read the notes of all reachable parts, or of those that responded in ``after``.
+
+        Raises ``SessionLost`` if the session has ended.
+        """
+        read = await self.each(self.read, None if after is None else after.answers, insist=insist)
+        read.check(Status.OK)
+        if after is not None:
+            read.missing |= after.missing
+            read.silent |= after.silent
+        survey = Survey(self.key, read)
+        survey.check_alive()
+        return survey
+
+    async def write(self, notes: Mapping[int, Note], groups: Iterable[int]) -> Responses:
+        return await self.each(lambda group: self.keep(group, notes=notes), groups)
+
+    async def announce(self, group: GroupClient) -> None:
+        """Note in the other parts that the part in ``group`` holds locks, and then extend that part.
+
+        A keepalive that missed the note arrived before the extension, so it has not promised a later deadline.
+        """
+        survey = await self.survey()
+        if group.number in survey.silent or len(survey.silent) > 1:
+            survey = await self.survey(insist=True)
+        if group.number not in survey.parts:
+            raise survey.silent.get(group.number) or ended()
+        note = Note(survey.parts[group.number].change, holds=True)
+        others = [number for number in survey.parts if number != group.number]
+        written = await self.write({group.number: note}, others)
+        written.check(Status.OK, Status.CHANGED)
+        if not written.answers and (errors := [*written.silent.values(), *list(survey.silent.values())[1:]]):
+            raise errors[0]
+        for number in survey.silent:
+            # If the group is about to return, it gets the note before the next keepalive would bring it.
+            _send_and_forget(self.keep(self.core.group(number), notes={group.number: note}))
+        is_noted = bool(written.answers) or len(self.core.all_groups()) == 1
+        answer = await self.keep(group, notes={OWN: note} if is_noted else None)
+        if answer.status not in (Status.OK, Status.CHANGED):
+            raise why_over(answer)
+
+    async def reopen(self, group: GroupClient) -> None:
+        """Open the part in a group that the session has continued without.
+
+        Raises ``SessionLost`` if the session has ended, or if it has lost locks in that group.
+        """
+        survey = await self._survey_for_opening(group.number)
+        if group.number in survey.parts:
+            return
+        metadata = next(iter(survey.parts.values())).metadata
+        opened = await self.open(group, metadata, min(self.key.ttl_ms, OPENING_MS))
+        if opened.status not in (Status.OK, Status.INVALID):
+            raise why_over(opened)
+        read = await self.read_any(group)
+        # Check again. Any earlier part in this group has ended by now, so the notes cover all the locks that it held.
+        survey = await self._survey_for_opening(group.number)
+        if read.status == Status.OK:
+            sealed = await self.seal(group, msgspec.convert(read.detail, PartView), {**survey.current(), OWN: Note()})
+            if sealed.status in (Status.OK, Status.CHANGED):
+                return
+        raise Unavailable(f"the session could not be opened in shard group {group.number}: try again")
+
+    async def _survey_for_opening(self, group: int) -> Survey:
+        survey = await self.survey()
+        if group in survey.silent or len(survey.silent) > 1:
+            raise survey.silent.get(group) or next(iter(survey.silent.values()))
+        if group not in survey.parts and survey.note(group).holds:
+            raise ended()
+        return survey
+
+
+_UNAWAITED: Final[set[asyncio.Future[Answer]]] = set()
+
+
+def _send_and_forget(call: Awaitable[Answer]) -> None:
+    """Run an operation whose outcome does not matter. It ends at the latest when it times out."""
+
+    def forget(task: asyncio.Future[Answer]) -> None:
+        _UNAWAITED.discard(task)
+        if not task.cancelled():
+            task.exception()
+
+    task = asyncio.ensure_future(call)
+    _UNAWAITED.add(task)
+    task.add_done_callback(forget)
+
+
+def _notes_for(group: GroupClient, notes: Mapping[int, Note] | None) -> bytes:
+    others = {number: note for number, note in (notes or {}).items() if number != group.number}
+    return pack_notes(others) if others else b""
+
+
+def _is_missing(answer: Answer) -> bool:
+    return answer.status == Status.LEASE_ENDED and not answer.detail[0]
+
+
+def _no_response(group: int) -> HoldfastError:
+    error = Unavailable(f"shard group {group} does not respond: try again")
+    error.definite = False  # The operation may still be applied.
+    return error
+
+
+def ended() -> SessionLost:
+    """Return the error for a missing part. A group does not record why a part has ended."""
+    return SessionLost(Reason.EXPIRED)
+
+
+def why_over(answer: Answer) -> HoldfastError:
+    if answer.status == Status.LEASE_ENDED:
+        reason, text = reason_of(answer.detail)
+        return SessionLost(reason, (), text)
+    return refusal(answer.status, answer.detail, "", None)

@@ -1,0 +1,313 @@
+"""Tests for sessions over HTTP and gRPC while the routers cannot reach a shard group."""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import os
+
+import pytest
+from msgspec.structs import replace
+
+from holdfast.errors import OutcomeUnknown, SessionLost, Unavailable
+from holdfast.protocol.administration import EndSession as AdminEndSession
+from holdfast.protocol.frames import Kind, Options
+from holdfast.v1 import sessions_pb2 as pb
+from holdfast_router.grpc.sessions import SessionService
+from holdfast_router.operations import session_parts, sessions
+from holdfast_router.operations.local_link import ask
+from holdfast_router.operations.requests import (
+    Acquire,
+    Check,
+    CreateSession,
+    EndSession,
+    KeepSession,
+    ListSessions,
+    Release,
+)
+from holdfast_router.operations.signed_text import SESSION, SessionKey
+from tests.router.routers import Node
+
+TTL_MS = 60_000
+NUMBERS = itertools.count()
+
+
+@pytest.fixture(scope="module")
+def nodes(tmp_path_factory):
+    nodes = {groups: Node(tmp_path_factory.mktemp("outages") / "cluster", groups) for groups in (2, 3)}
+    yield nodes
+    assert [node.process.stop() for node in nodes.values()] == [0, 0]
+
+
+class Cluster:
+    """Two routers that take turns. Their session operations do not reach the groups in ``down``."""
+
+    def __init__(self, node, routers):
+        self.node, self.routers = node, routers
+        self.down = set()
+        self._turns = itertools.cycle(routers)
+        self.core = routers[0].operations._core_of(1)
+        self.signer = routers[0].operations._sessions._signer
+
+    async def ask(self, core, kind, *given, group, **named):
+        if group.number in self.down:
+            raise Unavailable("no leader")
+        return await ask(core, kind, *given, group=group, **named)
+
+    async def call(self, operation, asked, request=b""):
+        router = next(self._turns)
+        return await getattr(router.operations, operation)(self.node.caller(router, request=request), asked)
+
+    async def session(self, request=b""):
+        return Session(self, await self.call("create_session", CreateSession(ttl_ms=TTL_MS, metadata="me"), request))
+
+
+class Session:
+    def __init__(self, cluster, made):
+        self.cluster, self.text, self.id, self.seen = cluster, made.session, made.id, made.seen
+
+    async def acquire(self, group):
+        names = (f"name/{number}" for number in NUMBERS)
+        name = next(name for name in names if self.cluster.core.group_of(name).number == group)
+        return await self.cluster.call("acquire", Acquire(name=name, session=self.text))
+
+    async def keep(self, **fields):
+        kept = await self.cluster.call("keep_session", KeepSession(session=self.text, seen=self.seen, **fields))
+        self.seen = kept.seen
+        return kept
+
+    async def end(self):
+        await self.cluster.call("end_session", EndSession(session=self.text))
+
+    async def parts(self):
+        listed = await self.cluster.call("list_sessions", ListSessions(limit=1000))
+        return {part.group: part for part in listed.sessions if part.id == self.id}
+
+    async def in_group(self, group, kind, ttl_ms=0):
+        core = self.cluster.core
+        options = Options(session=bytes.fromhex(self.id), now=True)
+        await ask(core, kind, options=options, group=core.group(group), ttl_ms=ttl_ms)
+
+    async def expire_in(self, group):
+        await self.in_group(group, Kind.END)
+
+    def rewrite(self, **fields):
+        """Change the session's handle, to get one that another router could have issued."""
+        signer = self.cluster.signer
+        self.text = signer.sign(1, SESSION, replace(signer.verify(1, SESSION, self.text, SessionKey), **fields))
+
+
+@pytest.fixture(params=[2, 3], ids=["two groups", "three groups"])
+async def cluster(request, nodes, monkeypatch):
+    node = nodes[request.param]
+    cluster = Cluster(node, [await node.router(), await node.router()])
+    monkeypatch.setattr(session_parts, "PATIENCE_MS_MAX", 60_000)
+    for module in (session_parts, sessions):
+        monkeypatch.setattr(module, "ask", cluster.ask)
+    yield cluster
+    for router in cluster.routers:
+        await router.close()
+
+
+def names(locks):
+    return {lock.name for lock in locks}
+
+
+@pytest.mark.parametrize(("down", "up", "has_id"), [(1, 2, False), (2, 1, True)])
+async def test_session_is_opened_used_and_ended_while_a_group_is_down(cluster, down, up, has_id):
+    cluster.down = {down}
+    session = await cluster.session(os.urandom(16) if has_id else b"")
+    grant = await session.acquire(up)
+    for _ in range(2):
+        kept = await session.keep()
+        assert (names(kept.locks), kept.partial) == ({grant.name}, False)
+        assert kept.expires_in_ms > TTL_MS / 2
+    await session.end()
+    assert not (await cluster.call("check", Check(lock_id=grant.lock_id))).held
+    for cluster.down in ({down}, set()):
+        with pytest.raises(SessionLost):
+            await session.keep()
+        with pytest.raises(SessionLost):
+            await session.acquire(down)
+
+
+@pytest.mark.parametrize("is_late", [False, True])
+async def test_keepalive_fails_if_the_session_has_a_lock_in_the_group_that_is_down(cluster, is_late):
+    cluster.down = {2} if is_late else set()
+    session = await cluster.session()
+    cluster.down = set()
+    grants = [await session.acquire(group) for group in (1, 2)]
+    assert (await session.parts())[2].metadata == "me"
+    for cluster.down in ({1}, {2}):
+        with pytest.raises(Unavailable) as raised:
+            await session.keep()
+        assert not raised.value.definite, "the other parts were extended"
+    kept = await session.keep(allow_partial=True)
+    assert (kept.partial, names(kept.locks), kept.lost) == (True, {grants[0].name}, [])
+    cluster.down = set()
+    kept = await session.keep(allow_partial=True)
+    assert (kept.partial, names(kept.locks)) == (False, names(grants))
+
+
+async def test_group_is_needed_only_while_the_session_holds_a_lock_there(cluster):
+    session = await cluster.session()
+    for _ in range(2):
+        grant = await session.acquire(2)
+        cluster.down = {2}
+        with pytest.raises(Unavailable):
+            await session.keep()
+        cluster.down = set()
+        await cluster.call("release", Release(lock_id=grant.lock_id))
+        unacknowledged = session.seen
+        assert names((await session.keep()).lost) == {grant.name}
+        cluster.down = {2}
+        await session.keep()
+        with pytest.raises(Unavailable):
+            await cluster.call("keep_session", KeepSession(session=session.text, seen=unacknowledged))
+        cluster.down = set()
+
+
+async def test_lock_that_the_notes_lack_is_dropped_by_the_caller(cluster):
+    """An older router grants a lock without noting it."""
+    session = await cluster.session()
+    text = session.text
+    session.rewrite(last_group=0)
+    grant = await session.acquire(2)
+    session.text, cluster.down = text, {2}
+    kept = await session.keep()
+    assert (kept.more_lost, kept.locks) == (True, [])
+    assert kept.expires_in_ms < 0.9 * grant.expires_in_ms
+
+
+async def test_session_without_notes_needs_every_group(cluster):
+    session = await cluster.session()
+    session.rewrite(last_group=0, is_sealed=False)
+    grant = await session.acquire(1)
+    cluster.down = {2}
+    with pytest.raises(Unavailable):
+        await session.keep()
+    kept = await session.keep(allow_partial=True)
+    assert (kept.partial, names(kept.locks)) == (True, {grant.name})
+
+
+async def test_empty_part_that_expired_during_an_outage_is_opened_again(cluster):
+    session = await cluster.session()
+    grant = await session.acquire(1)
+    cluster.down = {2}
+    await session.keep()
+    await session.expire_in(2)
+    cluster.down = set()
+    assert names((await session.keep()).locks) == {grant.name}
+    assert 2 in await session.parts()
+    cluster.down = {1}
+    with pytest.raises(Unavailable):
+        await session.keep()
+
+
+async def test_part_that_expired_with_a_lock_is_not_replaced(cluster):
+    session = await cluster.session()
+    healthy = await session.acquire(1)
+    await session.acquire(2)
+    cluster.down = {2}
+    await session.keep(allow_partial=True)
+    await session.expire_in(2)
+    await session.in_group(2, Kind.OPEN, TTL_MS)  # A copy of the first OPEN arrives late.
+    cluster.down = set()
+    with pytest.raises(SessionLost):
+        await session.acquire(2)
+    with pytest.raises(SessionLost):
+        await session.keep()
+    kept = await session.keep(allow_partial=True)
+    assert (kept.partial, names(kept.locks)) == (True, {healthy.name})
+
+
+async def test_session_that_was_ended_during_an_outage_stays_ended(cluster):
+    session = await cluster.session()
+    cluster.down = {1}
+    await session.keep()  # The excuse for group 1 must not outlast this outage.
+    cluster.down = set()
+    await session.keep()
+    cluster.down = {2}
+    await session.end()
+    cluster.down = set()
+    assert set(await session.parts()) == {2}
+    for attempt in (session.keep(), session.keep(allow_partial=True), session.acquire(1), session.acquire(2)):
+        with pytest.raises(SessionLost):
+            await attempt
+
+
+async def test_ending_a_session_with_a_lock_in_the_group_that_is_down_frees_the_others(cluster):
+    session = await cluster.session()
+    grants = [await session.acquire(group) for group in (1, 2)]
+    cluster.down = {2}
+    with pytest.raises(OutcomeUnknown):
+        await session.end()
+    assert [(await cluster.call("check", Check(lock_id=grant.lock_id))).held for grant in grants] == [False, True]
+
+
+async def test_session_that_an_administrator_ended_gets_no_new_part(cluster):
+    cluster.down = {2}
+    session = await cluster.session()
+    cluster.down = set()
+    await cluster.call("administer", AdminEndSession(session.id))
+    for attempt in (session.acquire(2), session.keep()):
+        with pytest.raises(SessionLost, match="session_ended"):
+            await attempt
+
+
+async def test_retry_after_an_outage_gets_the_session_that_was_created_during_it(cluster):
+    request, cluster.down = os.urandom(16), {1}
+    session = await cluster.session(request)
+    grant = await session.acquire(2)
+    cluster.down = set()
+    assert names((await (await cluster.session(request)).keep()).locks) == {grant.name}
+    assert names((await session.keep()).locks) == {grant.name}
+
+
+async def test_session_uses_a_group_that_was_added_later(cluster, monkeypatch):
+    *old, new = cluster.core.all_groups()
+
+    def forget_new_group(patch):
+        for router in cluster.routers:
+            core = router.operations._core_of(1)
+            patch.setattr(core, "_all_groups", core.all_groups()[: len(old)])
+
+    with monkeypatch.context() as patch:
+        forget_new_group(patch)
+        session = await cluster.session()
+    assert new.number not in await session.parts()
+    grant = await session.acquire(new.number)
+    assert names((await session.keep()).locks) == {grant.name}
+    forget_new_group(monkeypatch)
+    with pytest.raises(Unavailable):
+        await session.keep()
+
+
+@pytest.mark.parametrize("allow_partial", [False, True])
+async def test_attach_reports_a_partial_renewal_only_if_the_client_allows_it(cluster, allow_partial):
+    session = await cluster.session()
+    healthy = await session.acquire(1)
+    await session.acquire(2)
+    messages = asyncio.Queue()
+
+    async def read():
+        while True:
+            yield await messages.get()
+
+    router = cluster.routers[0]
+    stream = SessionService(router.operations).attach(cluster.node.caller(router), read())
+    messages.put_nowait(pb.AttachRequest(session=session.text, allow_partial=allow_partial))
+    first = await anext(stream)
+    cluster.down = {2}
+    messages.put_nowait(pb.AttachRequest(number=1))
+    second = await anext(stream)
+    assert (first.partial, second.partial) == (False, allow_partial)
+    if allow_partial:
+        assert names(second.held.locks) == {healthy.name}
+        cluster.down = {1, 2, 3}
+        messages.put_nowait(pb.AttachRequest(number=2))
+        third = await anext(stream)
+        assert (third.partial, third.HasField("held")) == (True, False)
+    else:
+        assert second.expires_in.ToMilliseconds() <= first.expires_in.ToMilliseconds()
+    await stream.aclose()
