@@ -174,9 +174,8 @@ class Parts:
 
     async def _wait(self, tasks: Mapping[int, asyncio.Future[Answer]], *, insist: bool) -> None:
         def pending(*, with_leader: bool = False) -> list[asyncio.Future[Answer]]:
-            return [
-                task for number, task in tasks.items() if not task.done() and not (with_leader and self.is_down(number))
-            ]
+            leaders = self._leaders() if with_leader else {}
+            return [task for number, task in tasks.items() if not task.done() and leaders.get(number) != 0]
 
         while pending() and not any(task.done() and task.exception() is None for task in tasks.values()):
             await asyncio.wait(pending(), return_when=asyncio.FIRST_COMPLETED)
