@@ -18,6 +18,7 @@ from holdfast.cluster import LocalCluster
 from .agent import behind_agent
 from .cycle_cost import by_groups, by_locks
 from .expiring import expiring
+from .growth import growth
 from .million import million
 from .names import names
 from .rows import memory
@@ -39,6 +40,10 @@ OPTION_HELP = {
     "kills": "number of holders to kill",
     "idle": "seconds for which to measure the idle cluster",
     "nodes": "number of nodes",
+    "names": "the usual number of names to list and watch",
+    "set_size": "the usual number of names in lock_all",
+    "tenants": "the usual number of tenants",
+    "groups": "the usual number of groups",
 }
 
 
@@ -79,6 +84,10 @@ def parse_options(words: Sequence[str] | None) -> argparse.Namespace:
     )  # fmt: skip
     what("rows", "measure the memory that a held lock takes in a replica", count=200_000)
     what("million", "measure the longest pauses while many locks are held and written to snapshots", count=1_000_000)
+    what(
+        "growth", "measure work that must grow linearly, at a usual size and at ten times that",
+        names=10_000, set_size=90, tenants=900, groups=60,
+    )  # fmt: skip
     levels = what("locks", "measure the cost of a cycle as the number of held locks grows", repetitions=3, seconds=4.0)
     levels.add_argument(
         "--levels", type=int, nargs="+", default=[10, 1000, 100_000, 1_000_000], help="numbers of held locks"
@@ -96,6 +105,8 @@ def parse_options(words: Sequence[str] | None) -> argparse.Namespace:
 def measured(options: argparse.Namespace) -> Figures:
     if options.what == "rows":
         return memory(options.count)
+    if options.what == "growth":
+        return growth(options.names, options.set_size, options.tenants, options.groups)
     if options.what == "groups":
         return by_groups(options.levels, options.repetitions, options.seconds, options.idle, options.nodes)
     with LocalCluster() as cluster:

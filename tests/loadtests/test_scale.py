@@ -155,6 +155,15 @@ def test_shard_groups_are_measured_both_idle_and_busy(capsys: pytest.CaptureFixt
     assert "groups over 4 nodes" in said.err
 
 
+def test_growth_is_measured_at_a_size_and_at_ten_times_that(capsys: pytest.CaptureFixture[str]) -> None:
+    scale.main(["growth", "--names", "20", "--set-size", "2", "--tenants", "1", "--groups", "1"])
+    said = capsys.readouterr()
+    steps = json.loads(said.out)["steps"]
+    assert [step["sizes"] for step in steps] == [[20, 200]] * 5 + [[2, 20]] + [[1, 10]] * 4
+    assert all(min(step["costs"]) > 0 for step in steps if step["unit"] != "KiB")
+    assert "watch backlog, gRPC, 20 and 200" in said.err
+
+
 @pytest.mark.parametrize("words", ["names --count x", "everything", ""])
 def test_invalid_scale_arguments_exit_with_usage(words: str, capsys: pytest.CaptureFixture[str]) -> None:
     with pytest.raises(SystemExit) as ended:

@@ -286,8 +286,8 @@ class Hold(AbstractHold):
         """
         if self.wait_ms or self._is_steal:
             return LockTimeout(self.name, self.wait_s)
-        if self._batch is not None and self._batch.throttled is not None:
-            return self._batch.throttled.error()
+        if self._batch is not None and isinstance(error := self.group.writes.deadline_error(self._batch), Throttled):
+            return error
         return Unavailable(f"the service did not report in time whether lock {self.name!r} is free: try again")
 
     def _retry_attempt(self, attempt: int) -> None:

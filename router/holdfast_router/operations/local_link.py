@@ -206,12 +206,12 @@ class Links:
         table = self._table()
         if table is None:
             raise Unavailable("this router has not reached the meta group yet: try another one")
-        if len(self._new) >= NEW_LINKS_MAX:
-            self._drop_if_idle(self._new.popleft())
         link = self._links[tenant] = LocalLink(tenant, self._listener, table, self._roles())
         if tenant in self._dropped:
             link.core.adopt(self._dropped.pop(tenant)[1])
         else:
+            if len(self._new) >= NEW_LINKS_MAX and (oldest := self._new.popleft()) != tenant:
+                self._drop_if_idle(oldest)
             self._new.append(tenant)
         if self._timer is None:
             self._timer = asyncio.get_running_loop().call_later(IDLE_S, self._sweep)

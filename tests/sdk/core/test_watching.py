@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import OrderedDict
 from random import Random
 from types import SimpleNamespace
 from typing import Any, cast
@@ -140,3 +141,12 @@ def test_lagging_router_does_not_report_older_state(core: Core) -> None:
     core.tell(held("a", 6))
     core.answer(1, held("a", 6))
     assert taken(watch) == {"a": [6]}
+
+
+def test_backlog_is_taken_oldest_first_without_scanning_taken_entries(core: Core) -> None:
+    watch = begun(core, "a/", prefix=True)
+    core.answer(0, LockPage([], ""))
+    core.tell(LockView("a/2", 0, 1, []), LockView("a/1", 0, 1, []), LockView("a/2", 0, 2, []))
+    assert isinstance(watch.changed, OrderedDict), "a dict scans its removed entries to find the first key"
+    assert [(view.name, view.waiters) for view in (watch.take(), watch.take())] == [("a/2", 2), ("a/1", 1)]
+    assert not watch.changed

@@ -1,0 +1,79 @@
+"""Recipes wait for the tenant's rate and for quota shares for as long as the caller has asked."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+
+import holdfast
+import holdfast.admin
+from holdfast import Client, QuotaExceeded, Throttled
+from holdfast.protocol.frames import Kind, encode
+from holdfast.protocol.messages import Msg, refusal_of
+from holdfast.testing import Simulation, local_cluster
+
+from .wire import Wire, in_use
+
+
+def throttle(wire: Wire, seconds: float, *, group: int = 0) -> None:
+    """Reject all requests for the next ``seconds``, in one group or in all groups."""
+    core, send = wire.link.core, wire.link.send
+    until_ms = core.clock() + seconds * 1000
+
+    def send_or_refuse(message: int, to: int, request: int, body: bytes) -> None:
+        left_ms = int(until_ms - core.clock())
+        if left_ms > 0 and message in (Msg.OPS, Msg.READ) and group in (0, to):
+            refusal = encode(refusal_of(Throttled("the rate is used up", left_ms, "rate", 100)))
+            core.after(0, lambda: core.message(Msg.REFUSED, to, request, refusal))
+        else:
+            send(message, to, request, body)
+
+    wire.link.send = send_or_refuse
+
+
+async def test_throttled_lock_set_keeps_its_locks_and_acquires_the_rest_later(
+    sim: Simulation, client: Client, wire: Wire
+) -> None:
+    names = [name for group in (1, 2, 3) for name in wire.names_in(group, 4)]
+    throttle(wire, 20, group=client._link.core.group_of(min(names)).number)
+    async with sim.skipping():
+        held = await client.lock_all(names, wait=60).acquire()
+    assert sorted(held.tokens) == sorted(names)
+    assert (wire.count(Kind.ACQUIRE), wire.count(Kind.RELEASE)) == (len(names), 0)
+
+
+async def test_lock_set_that_is_throttled_beyond_its_wait_raises_throttled_and_holds_nothing(
+    sim: Simulation, client: Client, other: Client, wire: Wire
+) -> None:
+    throttle(wire, 20, group=1)
+    async with sim.skipping():
+        with pytest.raises(Throttled):
+            await client.lock_all([*wire.names_in(1, 2), *wire.names_in(2, 2)], wait=10).acquire()
+    await sim.advance()
+    assert await in_use(other) == []
+
+
+async def test_throttled_once_waits_as_long_as_it_was_asked_to(sim: Simulation, client: Client, wire: Wire) -> None:
+    throttle(wire, 20)
+    async with sim.skipping():
+        with pytest.raises(Throttled):
+            await client.once("report", every=3600, wait=10).acquire()
+        assert (await client.once("report", every=3600, wait=60).acquire()).held
+
+
+@pytest.mark.long
+async def test_lock_set_near_the_quota_waits_for_rate_and_shares_and_beyond_it_raises() -> None:
+    async def lock_all(key: str, count: int) -> int:
+        async with holdfast.connect(cluster.url, key, timeout=2) as client:
+            held = await client.lock_all([f"accounts/{number}" for number in range(count)], wait=120).acquire()
+            return len(held.tokens)
+
+    with local_cluster() as cluster:
+        async with holdfast.admin.connect(cluster.url, cluster.operator_key) as admin:
+            near, beyond = [await admin.create_tenant(name, plan="free", held=400) for name in ("near", "beyond")]
+        outcomes = await asyncio.gather(
+            lock_all(near.api_key, 380), lock_all(beyond.api_key, 410), return_exceptions=True
+        )
+    assert outcomes[0] == 380
+    assert isinstance(outcomes[1], QuotaExceeded)
