@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from pathlib import Path
 from typing import Annotated, TypeVar
 
 import msgspec
@@ -27,9 +26,9 @@ class _Formation(msgspec.Struct):
 
 
 def certs(
-    formation: Annotated[Path, typer.Option(metavar="FILE", help="Path of the cluster's formation.json.")],
+    formation: Annotated[str, typer.Option(metavar="FILE", help="Path of the cluster's formation.json.")],
     out: Annotated[
-        Path, typer.Option(metavar="DIR", help="Output directory for authority.pem, node-1.pem, router.pem and so on.")
+        str, typer.Option(metavar="DIR", help="Output directory for authority.pem, node-1.pem, router.pem and so on.")
     ],
     host: Annotated[
         list[str] | None,
@@ -54,15 +53,15 @@ def certs(
     except ImportError:
         raise Stop(Exit.CONFIG, "cryptography is not installed here: pip install 'holdfast-locks[server]'") from None
     hosts = [_parsed("--host", certificate_host, each) for each in host or ()]
-    formation, out = _parsed("--formation", typed_path, formation), _parsed("--out", typed_path, out)
+    file, directory = _parsed("--formation", typed_path, formation), _parsed("--out", typed_path, out)
     try:
-        found = msgspec.json.decode(file_text(formation.read_bytes()), type=_Formation)
+        found = msgspec.json.decode(file_text(file.read_bytes()), type=_Formation)
     except OSError as error:
-        raise Stop(Exit.CONFIG, f"cannot create certificates: cannot read {formation}: {error.strerror}") from None
+        raise Stop(Exit.CONFIG, f"cannot create certificates: cannot read {file}: {error.strerror}") from None
     except (*UNREADABLE, UnicodeError) as error:
-        raise Stop(Exit.CONFIG, f"cannot create certificates: {formation} is not a formation file: {error}") from None
+        raise Stop(Exit.CONFIG, f"cannot create certificates: {file} is not a formation file: {error}") from None
     try:
-        made = make_certificates(out, found.cluster, [node.node for node in found.nodes], hosts=hosts, days=days)
+        made = make_certificates(directory, found.cluster, [node.node for node in found.nodes], hosts=hosts, days=days)
     except (OSError, ValueError, AuthorityUnusable) as error:
         raise Stop(Exit.CONFIG, f"cannot create certificates: {error}") from None
     for path in made:
@@ -70,8 +69,8 @@ def certs(
     return Exit.OK
 
 
-def _parsed(option: str, parse: Callable[[str], _T], value: Path | str) -> _T:
+def _parsed(option: str, parse: Callable[[str], _T], value: str) -> _T:
     try:
-        return parse(str(value))
+        return parse(value)
     except ValueError as error:
         raise Stop(Exit.USAGE, f"{option} {error}") from None
