@@ -88,6 +88,11 @@ async def test_batches_for_down_group_use_neither_rate_nor_in_flight_quota_of_ot
     assert await tenant.read_healthy_group() == Code.THROTTLED, "the rate still applies"
 
 
+async def test_batch_beyond_in_flight_quota_of_down_group_is_unavailable_and_not_throttled(tenant):
+    tenant.send_to_down_group(Kind.RELEASE, batches=1, count=IN_FLIGHT)
+    assert await tenant.sdk.request(DOWN, tenant.batch(Kind.ACQUIRE, DOWN, 1)) == Code.UNAVAILABLE
+
+
 async def test_connection_with_many_batches_for_down_group_is_still_read(tenant):
     tenant.send_to_down_group(Kind.RELEASE, batches=2 * OUTSTANDING_MAX, count=1)
     for _ in range(2):  # The first read may arrive together with the batches.

@@ -111,10 +111,12 @@ class GroupDispatch:
         if batch.priority:
             return None
         again_s = self.breaker.admits_in_s(batch.arrived)
-        if not again_s:
-            return None
-        text = f"group {self.group} does not respond: try again later"
-        return Refusal(Code.UNAVAILABLE, text, ceil(1000 * again_s))
+        return _not_responding(self.group, again_s) if again_s else None
+
+    def turn_away(self, operations: int) -> Refusal:
+        """Count and return the rejection of operations for which there is no room to wait for this stalled group."""
+        self.refusals[Code.UNAVAILABLE] += operations
+        return _not_responding(self.group, PROBE_S_MAX if self.breaker.open else STALLED_S)
 
     def role(self, sender: int, role: GroupRole) -> None:
         """Handle a node's report of the group's leader. Only the leader's own report counts, and a higher term wins."""
@@ -355,6 +357,10 @@ class GroupDispatch:
                 if not mine:
                     del self.unanswered[batch.caller]
             self.outcomes.append(Outcome(batch, answers, refusal))
+
+
+def _not_responding(group: int, again_s: float) -> Refusal:
+    return Refusal(Code.UNAVAILABLE, f"group {group} does not respond: try again later", ceil(1000 * again_s))
 
 
 def _array_header(count: int) -> bytes:

@@ -10,14 +10,13 @@ from typing import Final, TypeVar
 from msgspec import Struct
 
 from holdfast.errors import HoldfastError, InvalidLockID
-from holdfast.protocol.errors import Code
 from holdfast.protocol.lockid import parse_lock_id
-from holdfast.protocol.messages import Refusal, SlotTable
+from holdfast.protocol.messages import SlotTable
 from holdfast.protocol.names import slot_of
 
 from ..admission.limiter import FIRST_SPARE_LANE, NO_GROUP
 from ..admission.priority import PriorityBudgets
-from ..dispatch.group import PROBE_S_MAX, GroupDispatch
+from ..dispatch.group import GroupDispatch
 from ..dispatch.groups import Groups
 from .callers import Caller
 from .priority import within_budget
@@ -76,12 +75,14 @@ class Bulkheads:
         """
         if not self._groups.has_stalled:
             return {}
-        refused: dict[int, HoldfastError] = {}
+        refused: dict[int, GroupDispatch] = {}
         for at, one in enumerate(batch.operations):
             dispatch = self._groups.of_locks.get(self._lane_of(tenant, one))
             if dispatch is not None and dispatch.is_down:
-                refused[at] = _unavailable(dispatch)
-        return refused if len(refused) < len(batch.operations) else {}
+                refused[at] = dispatch
+        if len(refused) == len(batch.operations):
+            return {}
+        return {at: dispatch.turn_away(1).error() for at, dispatch in refused.items()}
 
     def _paid(self, caller: Caller, asked: Struct, carry_out: Callable[[], Awaitable[T]], lane: int) -> Awaitable[T]:
         admitted = partial(self._admission.admitted, caller.tenant, asked, carry_out, lane)
@@ -99,12 +100,13 @@ class Bulkheads:
         """Run a request that needs a stalled group. ``spans`` is true if it also has operations for other groups."""
         tenant, group = key = caller.tenant, dispatch.group
         if self._waiting[key] >= (DOWN_CALLS_MAX if dispatch.is_down else STALLED_CALLS_MAX):
-            dispatch.refusals[Code.UNAVAILABLE] += len(_operations_of(asked))
-            raise _unavailable(dispatch)
+            raise dispatch.turn_away(len(_operations_of(asked))).error()
         self._waiting[key] += 1
         try:
             if not spans and self._admission.admit_unpaid(tenant, asked, group):
                 return await self._admission.unpaid(tenant, asked, carry_out, group)
+            if dispatch.is_down:  # The cause is the outage, and not the tenant's quota.
+                raise dispatch.turn_away(len(_operations_of(asked))).error()
             return await self._paid(caller, asked, carry_out, group)
         finally:
             self._waiting[key] -= 1
@@ -136,8 +138,3 @@ class Bulkheads:
 
 def _operations_of(asked: Struct) -> list[Struct]:
     return [*asked.operations] if isinstance(asked, Batch) else [asked]
-
-
-def _unavailable(dispatch: GroupDispatch) -> HoldfastError:
-    text = f"group {dispatch.group} does not respond: try again later"
-    return Refusal(Code.UNAVAILABLE, text, int(1000 * PROBE_S_MAX)).error()

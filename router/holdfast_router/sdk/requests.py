@@ -65,7 +65,6 @@ batches instead of many small ones, and stay within the retry budget that older 
 REFUSAL_MARGIN_S: Final = 0.25
 """The time that a delayed rejection leaves before the batch's deadline. After the deadline, the client would have to
 report an unknown outcome."""
-CROWDED_RETRY_MS: Final = 250
 
 _WITHDRAW: Final = int(Kind.WITHDRAW)
 _CLAIM: Final = int(Kind.CLAIM)
@@ -184,16 +183,16 @@ class Requests:
         group = dispatch.group
         if caller.is_router or (batch.kind == _READ and not batch.priority and self.read_refusal(batch.tenant)):
             return False
-        if caller.outstanding >= STALLED_OUTSTANDING_MAX:
-            dispatch.refusals[Code.UNAVAILABLE] += batch.operations
-            text = f"group {group} does not respond, and this connection has too many requests in flight"
-            self._refuse(caller, group, batch, Refusal(Code.UNAVAILABLE, text, CROWDED_RETRY_MS))
-            return True
-        batch.is_unpaid = self._limiter.admit_unpaid(batch.tenant, batch.operations, group, priority=batch.priority)
-        if batch.is_unpaid:
-            caller.asked()
-            self._carry(caller, group, batch, looked=False)
-        return batch.is_unpaid
+        if caller.outstanding < STALLED_OUTSTANDING_MAX:
+            if self._limiter.admit_unpaid(batch.tenant, batch.operations, group, priority=batch.priority):
+                batch.is_unpaid = True
+                caller.asked()
+                self._carry(caller, group, batch, looked=False)
+                return True
+            if not dispatch.is_down:  # Otherwise the cause is the outage, and not the tenant's quota.
+                return False
+        self._refuse(caller, group, batch, dispatch.turn_away(batch.operations))
+        return True
 
     def _ask_budget(self, caller: ClientConnection, group: int, batch: PendingBatch, rate: int) -> bool:
         """Return whether a priority batch may proceed now. If not, the batch is waiting or has been rejected."""
