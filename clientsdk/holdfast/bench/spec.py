@@ -6,6 +6,8 @@ import enum
 
 import msgspec
 
+from holdfast.protocol.redact import redacted
+
 
 class Mode(enum.StrEnum):
     CYCLE = "cycle"
@@ -42,6 +44,9 @@ class Part(msgspec.Struct, frozen=True):
     first_worker: int
     workers: int
     stamp: str
+
+    def __repr__(self) -> str:
+        return redacted(self, "api_key")
 
 
 class Window(msgspec.Struct, frozen=True):

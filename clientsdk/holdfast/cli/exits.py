@@ -9,7 +9,15 @@ import signal
 import sys
 from typing import Self
 
-from holdfast.protocol.errors import Conflict, Forbidden, HoldfastError, InvalidArgument, NotFound, Unauthenticated
+from holdfast.protocol.errors import (
+    Conflict,
+    Forbidden,
+    HoldfastError,
+    InvalidArgument,
+    NotFound,
+    TooLarge,
+    Unauthenticated,
+)
 
 
 class Exit(enum.IntEnum):
@@ -64,7 +72,7 @@ def exit_of(error: HoldfastError) -> Exit:
         return Exit.NO
     if isinstance(error, Unauthenticated | Forbidden):
         return Exit.DENIED
-    if isinstance(error, InvalidArgument):
+    if isinstance(error, InvalidArgument | TooLarge):
         return Exit.USAGE
     return Exit.UNAVAILABLE
 

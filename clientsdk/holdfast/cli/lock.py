@@ -239,4 +239,4 @@ def _whoami() -> str:
         user = getpass.getuser()
     except (KeyError, OSError):
         user = str(os.getuid())
-    return f"{user}@{socket.gethostname()} pid {os.getpid()}"
+    return printable(f"{user}@{socket.gethostname()} pid {os.getpid()}")

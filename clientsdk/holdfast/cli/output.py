@@ -21,7 +21,7 @@ import typer
 from rich.cells import cell_len, set_cell_size
 from rich.console import Console
 
-from holdfast.protocol.redact import without_keys, without_secrets
+from holdfast.protocol.redact import without_secrets
 
 Json = Annotated[bool, typer.Option("--json", help="Print the full result as JSON.")]
 
@@ -73,10 +73,10 @@ def print_rows(columns: Sequence[str], rows: Iterable[Sequence[Any]]) -> None:
 def printable(text: str | bytes) -> str:
     """Replace unprintable characters, so that names and metadata from clients cannot control the terminal.
 
-    The secrets of API keys are hidden too.
+    API keys and passwords are hidden too.
     """
     known = text if isinstance(text, str) else text.decode(errors="replace")
-    return "".join(c if c.isprintable() else "\ufffd" for c in without_keys(known))
+    return "".join(c if c.isprintable() else "\ufffd" for c in without_secrets(known))
 
 
 def _shown(text: str) -> str:

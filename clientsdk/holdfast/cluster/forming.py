@@ -15,6 +15,7 @@ import msgspec
 
 from holdfast.protocol.frames import UNREADABLE
 from holdfast.protocol.redact import redacted
+from holdfast.protocol.typed import file_text
 
 PORTS = range(20_000, 32_000)
 """The ports for nodes. They are below the ephemeral range, so the port of a stopped node stays free."""
@@ -63,7 +64,7 @@ class _Formed(msgspec.Struct):
 
 def cluster_of(formation: Path) -> str:
     """Return the cluster id from a formation file. Raises ``OSError``."""
-    return msgspec.json.decode(formation.read_bytes(), type=_Formed).cluster
+    return msgspec.json.decode(file_text(formation.read_bytes()), type=_Formed).cluster
 
 
 def opened(directory: Path, shape: Shape | None) -> Known | None:
@@ -73,7 +74,7 @@ def opened(directory: Path, shape: Shape | None) -> Known | None:
     """
     path = directory / _KNOWN
     try:
-        known = msgspec.json.decode(path.read_bytes(), type=Known)
+        known = msgspec.json.decode(file_text(path.read_bytes()), type=Known)
     except FileNotFoundError:
         if (directory / "formation.json").exists():
             raise ClusterError(

@@ -12,11 +12,11 @@ from typing import Any, Final
 
 import msgspec
 
-from .administration import AdminRequest, BreakLock, CreateKey, CreateTenant, EndSession, UnmarkLock
+from .administration import AdminRequest, BreakLock, CreateKey, CreateTenant, EndSession, SetTenant, UnmarkLock
 from .errors import InvalidArgument
 from .keys import typed_key_id
 from .limits import TOKEN_MAX
-from .redact import has_key, quoted, without_keys, without_secrets
+from .redact import has_key, quoted, without_secrets
 from .typed import cleaned
 
 AUDIT_ACTIONS: Final = (
@@ -36,11 +36,13 @@ def understood(request: AdminRequest) -> AdminRequest:
         request = msgspec.convert(fields, type(request))
     except msgspec.ValidationError as error:
         raise InvalidArgument(f"an argument has the wrong type: {without_secrets(str(error))}") from None
-    if isinstance(request, CreateTenant | CreateKey) or "display" in fields:
+    if isinstance(request, CreateTenant | SetTenant | CreateKey):
         for name in ("id", "display", "name", "prefix"):
-            if has_key(fields.get(name) or ""):
-                raise InvalidArgument(f"{name} must not contain an API key, because other users can read it")
-    normal = {name: read(fields[name]) for name, read in _READERS.items() if fields.get(name)}
+            if (label := fields.get(name)) and without_secrets(label) != label:
+                raise InvalidArgument(f"{name} must not contain an API key or a password, because others can read it")
+    # An empty value selects the default, if the field has one.
+    given = {field.name for field in msgspec.structs.fields(request) if field.required or fields[field.name]}
+    normal = {name: read(fields[name]) for name, read in _READERS.items() if name in given}
     if isinstance(request, BreakLock | EndSession | UnmarkLock):
         normal["reason"] = without_secrets(request.reason)
     return msgspec.structs.replace(request, **normal)
@@ -58,7 +60,7 @@ def _check_encodable(name: str, value: Any) -> None:
     if isinstance(value, dict):
         for quota, limit in value.items():
             _check_encodable("the name of a quota", quota)
-            _check_encodable(f"quota {quota}", limit)
+            _check_encodable(f"quota {quoted(quota)}", limit)
     elif isinstance(value, int) and not 0 <= value <= TOKEN_MAX:
         raise InvalidArgument(f"{name} must be {'at least 0' if value < 0 else 'below 2^53'}, got {quoted(value)}")
     elif isinstance(value, str):
@@ -81,7 +83,7 @@ def _tenant_id(text: str) -> str:
 def _target(text: str) -> str:
     """Replace a whole API key with its id. Other text is kept as it is, because it may be a lock name."""
     is_key = has_key(text) and re.fullmatch(r"hf_[a-z2-7]{12}_[\w-]+", cleaned(text))
-    return typed_key_id(text) if is_key else without_keys(text)
+    return typed_key_id(text) if is_key else without_secrets(text)
 
 
 def _word(text: str) -> str:

@@ -13,7 +13,8 @@ QUOTED_CHARS_MAX: Final = 200
 _KEY: Final = re.compile(r"((?i:hf_[a-z0-9]{8,16}_))(?:[\w-]{43,}|(?=[\w-]{0,42}[A-Z])[\w-]{16,})", re.ASCII)
 """An API key, also one that lost some characters when it was copied. The group is its public part."""
 _BARE_SECRET: Final = re.compile(r"\s*(?=.*[A-Z])(?=.*[a-z])[\w-]{43}\s*", re.ASCII)
-_USER_INFO: Final = re.compile(r"(?<=://)(?:[^\s/]{1,512}|[^\s/:]{0,64}:(?!\d+/)(?:(?!://)\S){1,512})(?=@)")
+_PASSWORD: Final = re.compile(r"(://[^\s/:]{0,128}:(?!\d+/)|rediss?://(?![^\s@]{0,128}:))(?:(?!://)\S){1,512}(?=@)")
+"""The password in ``scheme://user:password@host``. In a Redis URL, a value without a colon is a password too."""
 _ANY_USER_INFO: Final = re.compile(r"\A(.*?://|[^:@]*:).*(?=@)", re.DOTALL)
 """Everything that may be a password in a value that was rejected, and therefore need not be a valid URL."""
 _PARAMETER: Final = re.compile(r"([?&;][\w-]{0,32}(?:password|passwd|secret|api[_-]?key)=)[^\s&'\"]+", re.IGNORECASE)
@@ -25,16 +26,11 @@ def has_key(text: str) -> bool:
     return _KEY.search(text) is not None
 
 
-def without_keys(text: str) -> str:
-    """Hide the secret part of each API key in the text. The key's id stays visible."""
-    return _KEY.sub(rf"\1{REDACTED}", text)
-
-
 def without_secrets(text: str) -> str:
-    """Hide API keys, private keys and the credentials in URLs."""
-    for pattern in (_PARAMETER, _PRIVATE_KEY):
+    """Hide private keys, the passwords in URLs, and the secret part of API keys, whose ids stay visible."""
+    for pattern in (_KEY, _PARAMETER, _PRIVATE_KEY, _PASSWORD):
         text = pattern.sub(rf"\1{REDACTED}", text)
-    return _USER_INFO.sub(REDACTED, without_keys(text))
+    return text
 
 
 def quoted(value: object) -> str:

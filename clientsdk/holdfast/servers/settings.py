@@ -351,6 +351,9 @@ class Configuration(msgspec.Struct, frozen=True):
     values: Mapping[str, Any]
     origins: Mapping[str, str]
 
+    def __repr__(self) -> str:
+        return without_secrets(f"Configuration({self.server!r}, {self.shown()})")
+
     def missing(self) -> list[str]:
         """Return the options of the required settings that have no value."""
         needed = (setting for setting in settings_of(self.server) if setting.required)
