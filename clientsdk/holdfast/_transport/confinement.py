@@ -17,6 +17,7 @@ import msgspec
 
 from holdfast._transport.url import Address
 from holdfast.errors import Forbidden, InvalidArgument
+from holdfast.protocol.redact import redacted
 
 VARIABLE: Final = "HOLDFAST_TEST_CONFINEMENT"
 NOWHERE: Final = Address((("simulation.invalid", 8420),), tls=False)
@@ -39,6 +40,9 @@ class Confinement(msgspec.Struct, frozen=True):
     """The routers and agents that are known to belong to real clusters."""
     since: float = 0.0
     """The Unix time at which the tests began."""
+
+    def __repr__(self) -> str:
+        return redacted(self, "api_key", "keys")
 
     def admits(self, address: Address, api_key: str) -> bool:
         """Return whether every router and agent in ``address`` belongs to the test."""

@@ -7,6 +7,7 @@ from msgspec import Struct
 from holdfast.core.saved import SavedClient, SavedHold
 from holdfast.protocol.agent import ClaimedHold
 from holdfast.protocol.messages import Welcome
+from holdfast.protocol.redact import redacted
 
 
 class SavedReply(Struct, array_like=True):
@@ -91,6 +92,9 @@ class SavedKey(Struct, array_like=True):
     """The delegated locks that no process is using."""
     counts: dict[str, int]
     releases: tuple[SavedRelease, ...] = ()
+
+    def __repr__(self) -> str:
+        return redacted(self, "key")
 
 
 class SavedAgent(Struct, array_like=True):

@@ -11,7 +11,7 @@ import socket
 import time
 from collections import Counter
 from collections.abc import Hashable, Mapping
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Any, Final, cast
 
@@ -79,7 +79,7 @@ class Known:
     """The server's record of a process."""
 
     caller: Caller
-    key: str
+    key: str = field(repr=False)
     pidfd: int | None
     uses_key_file: bool
     memory: int | None

@@ -6,6 +6,7 @@ from msgspec import Struct
 
 from holdfast.protocol.frames import Options
 from holdfast.protocol.messages import SlotTable
+from holdfast.protocol.redact import redacted
 
 
 class SavedGroup(Struct, array_like=True):
@@ -24,6 +25,9 @@ class SavedClient(Struct, array_like=True):
     groups: list[SavedGroup]
     ahead_ms: float
     """The offset of the wall clock from the lease clock."""
+
+    def __repr__(self) -> str:
+        return redacted(self, "signing_key")
 
 
 class SavedHold(Struct, array_like=True):

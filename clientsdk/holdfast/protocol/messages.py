@@ -9,7 +9,7 @@ import msgspec
 
 from holdfast.protocol.errors import Code, HoldfastError, Throttled, error_of
 from holdfast.protocol.frames import LockView, decoder
-from holdfast.protocol.redact import redacted
+from holdfast.protocol.redact import redacted, without_secrets
 from holdfast.protocol.tenants import Tenant
 
 Struct = msgspec.Struct
@@ -282,6 +282,7 @@ decode_watched = decoder(Watched)
 
 def refusal_of(error: HoldfastError, leader: int = 0) -> Refusal:
     code = error.code if error.code is not None else Code.REJECTED
+    message = without_secrets(str(error))
     if isinstance(error, Throttled):
-        return Refusal(int(code), str(error), error.retry_after_ms, leader, error.quota, error.limit)
-    return Refusal(int(code), str(error), getattr(error, "retry_after_ms", 0), leader)
+        return Refusal(int(code), message, error.retry_after_ms, leader, error.quota, error.limit)
+    return Refusal(int(code), message, getattr(error, "retry_after_ms", 0), leader)

@@ -20,6 +20,7 @@ from holdfast.protocol import administration as admin
 from holdfast.protocol.administration import TenantInfo, info_of
 from holdfast.protocol.errors import Forbidden
 from holdfast.protocol.limits import LIST_PAGE_MAX
+from holdfast.protocol.redact import redacted
 from holdfast.protocol.tenants import OPERATOR, Principal
 
 from ..admission.limiter import RateLimiter
@@ -61,6 +62,9 @@ _SECURITY: Final = {
 
 class _ApiKey(Asked, frozen=True, kw_only=True):
     api_key: str
+
+    def __repr__(self) -> str:
+        return redacted(self, "api_key")
 
 
 class _OfTenant(Asked, frozen=True, kw_only=True):

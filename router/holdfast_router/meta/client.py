@@ -36,6 +36,7 @@ from holdfast.protocol.frames import (
 from holdfast.protocol.labels import check_undisputed
 from holdfast.protocol.levels import HARDENED
 from holdfast.protocol.messages import GroupRole, Msg
+from holdfast.protocol.redact import without_secrets
 from holdfast.protocol.tenants import Principal
 
 from ..dispatch.groups import META_GROUP
@@ -142,7 +143,9 @@ class MetadataClient:
         Raises:
             Conflict: A different request has used the same id.
         """
-        note = msgspec.structs.replace(note, detail=_short(note.detail), before=_short(note.before))
+        note = msgspec.structs.replace(
+            note, target=without_secrets(note.target), detail=_short(note.detail), before=_short(note.before)
+        )
         try:
             changed = await self.make(principal, address, note, number=number)
         except OutcomeUnknown:
@@ -153,7 +156,7 @@ class MetadataClient:
             raise Conflict("this request id was already used for a different request: use a new id")
 
         def ended(outcome: str) -> None:
-            after = msgspec.structs.replace(note, before={}, outcome=outcome[:TEXT_MAX])
+            after = msgspec.structs.replace(note, before={}, outcome=without_secrets(outcome)[:TEXT_MAX])
             task = asyncio.get_running_loop().create_task(self._note_end(principal, address, after, number))
             self._ending.add(task)
             task.add_done_callback(self._ending.discard)
@@ -189,7 +192,7 @@ class MetadataClient:
 
 
 def _short(fields: dict[str, str]) -> dict[str, str]:
-    return {name: text[:TEXT_MAX] for name, text in fields.items() if text}
+    return {name: without_secrets(text)[:TEXT_MAX] for name, text in fields.items() if text}
 
 
 def _changed_of(answers: Answers) -> Changed:

@@ -67,7 +67,7 @@ def http(service: LocalCluster, target: bytes, body: object = None) -> tuple[int
         (f"key create {KEY} --tenant default", "must not contain an API key"),
         (f"tenant show {KEY}", "tenant id must"),
         (f"status {KEY}", "hf_abcdefghijkl_<hidden>"),
-        (f"top --limit redis://:{SECRET}@host", "<hidden>@host"),
+        (f"usage redis://:{SECRET}@host", "<hidden>@host"),
     ],
     ids=ascii,
 )
@@ -92,8 +92,7 @@ def test_audit_of_tenant_that_never_existed_is_an_error(run: Run) -> None:
 @pytest.mark.parametrize("tenant", [(), ("--tenant", "default")])
 def test_secrets_in_name_and_reason_do_not_reach_the_audit_log(run: Run, tenant: tuple[str, ...]) -> None:
     done = run("break", KEY, *tenant, "--reason", f"leaked with redis://:{SECRET}@host")
-    logged = run("audit", "--json", "--action", "lock.break", "--target", "abcdefghijkl").stdout
-    logged += run("audit", "--json", "--action", "lock.break").stdout
+    logged = run("audit", "--json", "--action", "lock.break").stdout
     assert "hf_abcdefghijkl_<hidden>" in logged
     assert SECRET not in done.stderr + logged
 
