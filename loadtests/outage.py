@@ -45,7 +45,6 @@ UNTOUCHED_GROUPS = (1, 2)
 """The groups without a replica on a doomed node. Group 3 may need an election when the fault begins."""
 FAULTS = {"kill": signal.SIGKILL, "stop": signal.SIGSTOP}
 TTL_S = 6.0
-CYCLES_PER_S = 200
 RATIO_MAX = 2.0
 
 
@@ -94,7 +93,7 @@ async def lose_locks(pipe: Connection, url: str, tenant: Tenant, count: int) -> 
     await asyncio.Event().wait()  # The SDK repeats the releases until the process is killed.
 
 
-async def run_cycles(client: LockClient, names: Iterator[str], seconds: float) -> Phase:
+async def run_cycles(client: LockClient, names: Iterator[str], seconds: float, rate: int) -> Phase:
     """Run cycles at a fixed rate. A slow cycle does not delay the start of the next one."""
     phase = Phase()
 
@@ -109,8 +108,8 @@ async def run_cycles(client: LockClient, names: Iterator[str], seconds: float) -
 
     began = time.perf_counter()
     async with asyncio.TaskGroup() as cycles:
-        for number in range(max(int(seconds * CYCLES_PER_S), 1)):
-            await asyncio.sleep(began + number / CYCLES_PER_S - time.perf_counter())
+        for number in range(max(int(seconds * rate), 1)):
+            await asyncio.sleep(began + number / rate - time.perf_counter())
             cycles.create_task(cycle(next(names)))
     return phase
 
@@ -129,13 +128,13 @@ async def measure(
         client = await sdk_client.connect(url, tenant.key)
     try:
         names = tenant.names("healthy", OTHER_GROUPS)
-        await run_cycles(client, names, 1.0)  # Connect and register first.
-        usual = await run_cycles(client, names, options.seconds)
+        await run_cycles(client, names, 1.0, options.rate)  # Connect and register first.
+        usual = await run_cycles(client, names, options.seconds, options.rate)
         for node in DOOMED_NODES:
             cluster.nodes[node].signal(FAULTS[options.fault])
-        expiring = await run_cycles(client, tenant.names("untouched", UNTOUCHED_GROUPS), TTL_S)
+        expiring = await run_cycles(client, tenant.names("untouched", UNTOUCHED_GROUPS), TTL_S, options.rate)
         await asyncio.to_thread(worker.receive)
-        return usual, expiring, await run_cycles(client, names, options.seconds)
+        return usual, expiring, await run_cycles(client, names, options.seconds, options.rate)
     finally:
         await client.close()
 
@@ -158,11 +157,14 @@ def main() -> int:
     parser.add_argument("--fault", choices=FAULTS, default="kill", help="SIGKILL or SIGSTOP (default: kill)")
     parser.add_argument("--locks", type=int, default=1000, help="number of locks that are lost (default: 1000)")
     parser.add_argument("--seconds", type=float, default=20.0, help="duration before and after the loss (default: 20)")
+    parser.add_argument("--rate", type=int, default=200, help="cycles per second in the other groups (default: 200)")
     options = parser.parse_args()
+    if not 0 < options.rate <= 500:
+        parser.error(f"--rate must be between 1 and 500, got {options.rate}")
     if not 0 < options.seconds <= 600:
         parser.error(f"--seconds must be above 0 and at most 600, got {options.seconds:g}")
-    if not 0 < options.locks <= 3000:
-        parser.error(f"--locks must be between 1 and 3000, which the plan's rate can renew, got {options.locks}")
+    if not 0 < options.locks <= 2000:
+        parser.error(f"--locks must be between 1 and 2000, which the plan's rate can renew, got {options.locks}")
     try:
         with LocalCluster(shape=SHAPE) as cluster, ExitStack() as stack:
             tenant = uvloop.run(create_tenant(cluster))

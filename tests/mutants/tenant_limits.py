@@ -8,7 +8,7 @@ from holdfast_router.admission import priority
 from holdfast_router.admission.large_reads import LargeReads
 from holdfast_router.admission.priority import PriorityBudgets
 from holdfast_router.http import idempotency
-from holdfast_router.operations import service
+from holdfast_router.operations import bulkheads
 
 from .mutant import Mutant, Promise, Selection, patch
 
@@ -28,7 +28,7 @@ MUTANTS = (
     ),
     Mutant(
         "priority operations over HTTP have no budget", Promise.IN_TURN,
-        patch(service, "within_budget", lambda budgets, caller, asked, carry_out: carry_out()),
+        patch(bulkheads, "within_budget", lambda budgets, caller, asked, carry_out: carry_out()),
         (_processes("test_releases_over_http_are_delayed"),),
     ),
     Mutant(
