@@ -11,8 +11,7 @@ from holdfast_shard.node.meta_group import MetaWatch
 from .mutant import Mutant, Promise, Selection, patch
 
 _HANDSHAKE = Selection(("tests/router/sdk/test_handshake.py",))
-_REVOKED = "test_revoked_key_stays_rejected_when_routers_and_nodes_restart_during_the_outage"
-_RESTARTS = Selection((f"tests/system/integration/test_meta_silence.py::{_REVOKED}",), children=True)
+_RESTARTS = Selection(("tests/shard/node/test_meta_watch.py",))
 _GREETING, _FOLLOW = MetaWatch.greeting, Directory.follow
 
 
