@@ -11,7 +11,7 @@ from zlib import crc32
 
 import msgspec
 
-from holdfast.protocol.errors import BadMessage, Code, HoldfastError, Moved, Overloaded, Throttled, TooLarge
+from holdfast.protocol.errors import BadMessage, Code, Forbidden, HoldfastError, Moved, Overloaded, Throttled, TooLarge
 from holdfast.protocol.frames import (
     FIRST_READ,
     PRIORITY,
@@ -67,6 +67,7 @@ REFUSAL_MARGIN_S: Final = 0.25
 report an unknown outcome."""
 
 _WITHDRAW: Final = int(Kind.WITHDRAW)
+_NOTING: Final = bytes([Kind.KEEPALIVE, Kind.SEAL])
 _CLAIM: Final = int(Kind.CLAIM)
 _CANCEL: Final = int(Kind.CANCEL)
 _REGISTER: Final = bytes([Kind.REGISTER])
@@ -300,6 +301,8 @@ class Requests:
                 caller=caller.attribution if attributed else "",
             )
             kinds = decoded.kinds
+            if decoded.options and not caller.is_router:
+                _check_no_notes(decoded)
             if self._loop.time() >= self._directory.fresh_until and has_new_work(kinds, decoded.leases):
                 self._directory.check_fresh()
         except HoldfastError as error:
@@ -538,6 +541,13 @@ class RequestChecker:
                 raise Moved(f"group {group} does not store the lock name of operation {at}: fetch the slot table again")
             parts.append(packed[slot])
         return b"".join(parts)
+
+
+def _check_no_notes(batch: OperationBatch) -> None:
+    """Raise ``Forbidden`` if a client's batch stores session notes. Routers rely on them, and no quota limits them."""
+    for at, options in batch.options.items():
+        if options.session and options.metadata and 0 <= at < len(batch.kinds) and batch.kinds[at] in _NOTING:
+            raise Forbidden("only routers may send KEEPALIVE or SEAL with metadata")
 
 
 def _claimed_names(batch: OperationBatch) -> int:

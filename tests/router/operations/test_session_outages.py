@@ -9,9 +9,12 @@ import os
 import pytest
 from msgspec.structs import replace
 
+import holdfast
 from holdfast.errors import OutcomeUnknown, SessionLost, Unavailable
 from holdfast.protocol.administration import EndSession as AdminEndSession
+from holdfast.protocol.errors import Forbidden
 from holdfast.protocol.frames import Kind, Options
+from holdfast.protocol.session_notes import Note, pack_notes
 from holdfast.v1 import sessions_pb2 as pb
 from holdfast_router.grpc.sessions import SessionService
 from holdfast_router.operations import session_parts, sessions
@@ -281,6 +284,15 @@ async def test_session_uses_a_group_that_was_added_later(cluster, monkeypatch):
     forget_new_group(monkeypatch)
     with pytest.raises(Unavailable):
         await session.keep()
+
+
+async def test_client_may_not_store_notes(cluster):
+    session, router = await cluster.session(), cluster.routers[0]
+    await router.listen("127.0.0.1", 0, None)
+    options = Options(session=bytes.fromhex(session.id), metadata=pack_notes({2: Note(1 << 40)}))
+    async with holdfast.connect(f"holdfast://{router.address}", cluster.node.key) as client:
+        with pytest.raises(Forbidden, match="only routers"):
+            await ask(client._core, Kind.KEEPALIVE, options=options, group=client._core.group(1), ttl_ms=TTL_MS)
 
 
 @pytest.mark.parametrize("allow_partial", [False, True])
