@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import OrderedDict, deque
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
 from random import SystemRandom
 from typing import Final, Protocol, TypeVar
 from weakref import WeakValueDictionary
@@ -32,6 +32,8 @@ from .signed_text import Cursor
 TIMEOUT_MS: Final = 5_000.0
 """The timeout of an operation, excluding the time that it waits for a lock."""
 Answer = LeaseAnswer
+Leaders = Callable[[], Mapping[int, int]]
+"""A function that returns the leader of each group, or 0 for a group that has none."""
 FAREWELL_S: Final = 0.5
 """The time that ``close`` waits for the groups to cancel waiting requests."""
 IDLE_S: Final = 20.0
@@ -295,17 +297,25 @@ V = TypeVar("V")
 
 
 async def gather_page(
-    core: ClientCore, kind: Kind, start: Cursor, limit: int, shape: type[P], rows_of: Callable[[P], list[V]]
+    core: ClientCore,
+    kind: Kind,
+    start: Cursor,
+    limit: int,
+    shape: type[P],
+    rows_of: Callable[[P], list[V]],
+    leaders: Leaders = dict,
 ) -> tuple[list[tuple[int, V]], Cursor | None]:
     """Return up to ``limit`` rows from ``start``, each with its group number. Also return the cursor of the next page,
     if there is one.
 
     Each group is read at most once, because a page is charged as a single read and a group may scan many rows to return
-    a few.
+    a few. A page that has rows ends before a group without a leader, so that only the next page waits and fails.
     """
     found: list[tuple[int, V]] = []
     groups = [group for group in core.all_groups() if group.number >= start.group]
     for at, group in enumerate(groups):
+        if found and leaders().get(group.number) == 0:
+            return found, Cursor(start.what, start.prefix, group.number, "")
         inner = start.inner if group.number == start.group else ""
         options = Options(cursor=inner, limit=limit - len(found))
         answer = await ask(core, kind, start.prefix, 0, options, group=group)

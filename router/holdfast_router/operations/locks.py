@@ -29,7 +29,7 @@ from holdfast.protocol.tenants import KeyRole
 from ..sdk.connection import attribution
 from .callers import Caller
 from .holdings import ConnectionHolding, Holding
-from .local_link import Answer, ask, gather_page, trace_context
+from .local_link import Answer, Leaders, ask, gather_page, trace_context
 from .requests import (
     MODES,
     Acquire,
@@ -49,7 +49,7 @@ from .requests import (
     lock_state,
 )
 from .resumable import HeldNames, HoldSecrets, ResumableHolding
-from .session_parts import Leaders, Parts
+from .session_parts import Parts
 from .sessions import check_unsealed, keep_part
 from .signed_text import CURSOR, SESSION, Cursor, SessionKey, TextSigner
 
@@ -217,7 +217,7 @@ class LockOperations:
         if (start.what, start.prefix) != ("locks", asked.prefix):
             raise InvalidArgument("this cursor belongs to a listing with a different prefix")
         views, following = await gather_page(
-            self._core_of(tenant), Kind.LIST, start, asked.limit, LockPage, lambda page: page.locks
+            self._core_of(tenant), Kind.LIST, start, asked.limit, LockPage, lambda page: page.locks, self._leaders
         )
         cursor = self._signer.sign(tenant, CURSOR, following) if following is not None else ""
         return LockList(locks=[lock_state(view) for _, view in views], cursor=cursor)

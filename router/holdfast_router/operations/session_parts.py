@@ -26,11 +26,8 @@ from holdfast.errors import HoldfastError, SessionLost, Unavailable, after_a_cha
 from holdfast.protocol.frames import Kind, Options, Reason, Status
 from holdfast.protocol.session_notes import AS_PART, OWN, Note, PartView, later_note, pack_notes, unpack_notes
 
-from .local_link import Answer, ask
+from .local_link import Answer, Leaders, ask
 from .signed_text import SessionKey
-
-Leaders = Callable[[], Mapping[int, int]]
-"""A function that returns the leader of each group, or 0 for a group that has none."""
 
 OPENING_MS: Final = 5_000
 """The TTL of a part until it is sealed.

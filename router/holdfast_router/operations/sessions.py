@@ -30,7 +30,7 @@ from holdfast.protocol.tenants import KeyRole
 
 from ..dispatch.groups import META_GROUP
 from .callers import Caller
-from .local_link import ask, gather_page
+from .local_link import Leaders, ask, gather_page
 from .requests import (
     CreateSession,
     Done,
@@ -44,7 +44,7 @@ from .requests import (
     SessionList,
     session_state,
 )
-from .session_parts import OPENING_MS, Leaders, Parts, Responses, Survey, ended, why_over
+from .session_parts import OPENING_MS, Parts, Responses, Survey, ended, why_over
 from .signed_text import CURSOR, SESSION, Cursor, SessionKey, TextSigner
 
 TRANSIT_PART: Final = 4
@@ -135,7 +135,7 @@ class SessionOperations:
         # Use the deadlines from before the locks were listed. A lock lost since then cannot pass on any earlier.
         until_ms = min(answer.until_ms for answer in kept.answers.values())
         if not is_whole and not asked.allow_partial:
-            # The notes may lack a lock that an older router granted, or that was granted while no other part was up.
+            # The notes may lack a lock that was granted while no other part was reachable.
             more_lost = True
             until_ms -= key.ttl_ms / TRANSIT_PART
         return SessionKept(
@@ -193,7 +193,13 @@ class SessionOperations:
         if start.what != "sessions":
             raise InvalidArgument("this cursor belongs to a different listing")
         views, following = await gather_page(
-            self._core_of(tenant), Kind.SESSIONS, start, asked.limit, SessionPage, lambda page: page.sessions
+            self._core_of(tenant),
+            Kind.SESSIONS,
+            start,
+            asked.limit,
+            SessionPage,
+            lambda page: page.sessions,
+            self._leaders,
         )
         cursor = self._signer.sign(tenant, CURSOR, following) if following is not None else ""
         # List only ids. A session handle would let the reader use and end the session.

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import functools
 import itertools
 import os
 
@@ -37,9 +38,15 @@ NUMBERS = itertools.count()
 
 @pytest.fixture(scope="module")
 def nodes(tmp_path_factory):
-    nodes = {groups: Node(tmp_path_factory.mktemp("outages") / "cluster", groups) for groups in (2, 3)}
-    yield nodes
-    assert [node.process.stop() for node in nodes.values()] == [0, 0]
+    started = []
+
+    @functools.cache
+    def node_with(groups):
+        started.append(Node(tmp_path_factory.mktemp("outages") / "cluster", groups))
+        return started[-1]
+
+    yield node_with
+    assert [node.process.stop() for node in started] == [0] * len(started)
 
 
 class Cluster:
@@ -100,9 +107,9 @@ class Session:
         self.text = signer.sign(1, SESSION, replace(signer.verify(1, SESSION, self.text, SessionKey), **fields))
 
 
-@pytest.fixture(params=[2, 3], ids=["two groups", "three groups"])
+@pytest.fixture(params=[2, pytest.param(3, marks=pytest.mark.long)], ids=["two groups", "three groups"])
 async def cluster(request, nodes, monkeypatch):
-    node = nodes[request.param]
+    node = nodes(request.param)
     cluster = Cluster(node, [await node.router(), await node.router()])
     monkeypatch.setattr(session_parts, "PATIENCE_MS_MAX", 60_000)
     for module in (session_parts, sessions):
@@ -171,12 +178,17 @@ async def test_group_is_needed_only_while_the_session_holds_a_lock_there(cluster
 
 
 async def test_lock_that_the_notes_lack_is_dropped_by_the_caller(cluster):
-    """An older router grants a lock without noting it."""
+    """This happens if no other part is reachable when the lock is granted."""
     session = await cluster.session()
-    text = session.text
-    session.rewrite(last_group=0)
+    cluster.down = {1}
+    if len(cluster.core.all_groups()) > 2:
+        await session.acquire(2)
+        cluster.down = {2}
+        with pytest.raises(Unavailable):  # The third group has the note.
+            await session.keep()
+        return
     grant = await session.acquire(2)
-    session.text, cluster.down = text, {2}
+    cluster.down = {2}
     kept = await session.keep()
     assert (kept.more_lost, kept.locks) == (True, [])
     assert kept.expires_in_ms < 0.9 * grant.expires_in_ms
@@ -284,6 +296,16 @@ async def test_session_uses_a_group_that_was_added_later(cluster, monkeypatch):
     forget_new_group(monkeypatch)
     with pytest.raises(Unavailable):
         await session.keep()
+
+
+async def test_page_of_sessions_ends_before_a_group_without_a_leader(cluster, monkeypatch):
+    await cluster.session()
+    for router in cluster.routers:
+        monkeypatch.setattr(router.operations._sessions, "_leaders", lambda: {2: 0})
+    page = await cluster.call("list_sessions", ListSessions(limit=1000))
+    assert {part.group for part in page.sessions} == {1}
+    following = await cluster.call("list_sessions", ListSessions(limit=1000, cursor=page.cursor))
+    assert following.sessions[0].group == 2
 
 
 async def test_client_may_not_store_notes(cluster):
