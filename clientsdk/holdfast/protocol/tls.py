@@ -291,7 +291,7 @@ class Trust(Reloading):
         except TlsUnusable as error:
             if required:
                 raise InvalidArgument(f"{CA_VARIABLE}: {error}") from None
-        if self._file.is_fifo():
+        if self._file is not None and self._file.is_fifo():
             self._file = None  # A pipe can be read only once.
 
     def _follow_system(self) -> None:
