@@ -39,7 +39,13 @@ def test_rejected_value_is_quoted_without_its_secret(value: object) -> None:
 
 
 @pytest.mark.parametrize(
-    "text", ["hf_transformers_model_download_lock", "ssh://git@host/repo", "https://host:8443/@ann", "ann@host pid 7"]
+    "text",
+    [
+        "hf_transformers_model_download_lock",
+        "ssh://git@host/repo",
+        "https://host:8443/@ann",
+        "redis://[[USER]:PASSWORD@]HOST",
+    ],
 )
 def test_text_without_secret_is_unchanged(text: str) -> None:
     assert without_secrets(text) == text

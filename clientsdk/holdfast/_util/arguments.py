@@ -25,7 +25,7 @@ from holdfast.protocol.limits import (
     WAIT_MS_MAX,
 )
 from holdfast.protocol.names import check_tree_name
-from holdfast.protocol.redact import quoted
+from holdfast.protocol.redact import quoted, without_secrets
 
 Seconds = float | timedelta
 """A duration: a number of seconds or a ``timedelta``."""
@@ -163,6 +163,9 @@ def _utf8(text: str, what: str) -> bytes:
 
 
 def reason_of(reason: str) -> str:
+    """Validate a reason and hide the secrets in it, because the holder and the lock's history show it."""
+    if reason and isinstance(reason, str):
+        reason = without_secrets(reason)
     if (size := len(_utf8(reason, "reason"))) > REASON_BYTES_MAX:
         raise InvalidArgument(f"reason must be at most {REASON_BYTES_MAX} bytes as UTF-8, got {size}")
     return reason

@@ -6,6 +6,7 @@ import re
 from importlib import resources
 
 from holdfast.errors import InvalidArgument
+from holdfast.protocol.redact import quoted
 
 
 def install_script(schema: str | None = None) -> str:
@@ -14,7 +15,9 @@ def install_script(schema: str | None = None) -> str:
     if schema is None:
         return script
     # The name becomes a string literal inside a dollar-quoted block.
-    if not isinstance(schema, str) or not re.fullmatch(r"[^$\\\0]+", schema):
-        raise InvalidArgument(f"schema must be a name without dollar signs and backslashes, got {schema!r}")
+    if not isinstance(schema, str) or not re.fullmatch(r"[^$\\\0\ud800-\udfff]+", schema):
+        raise InvalidArgument(
+            f"schema must be a name without dollar signs and backslashes, in UTF-8, got {quoted(schema)}"
+        )
     literal = schema.replace("'", "''")
     return script.replace("requested name := NULL;", f"requested name := '{literal}';")

@@ -13,7 +13,9 @@ QUOTED_CHARS_MAX: Final = 200
 _KEY: Final = re.compile(r"((?i:hf_[a-z0-9]{8,16}_))(?:[\w-]{43,}|(?=[\w-]{0,42}[A-Z])[\w-]{16,})", re.ASCII)
 """An API key, also one that lost some characters when it was copied. The group is its public part."""
 _BARE_SECRET: Final = re.compile(r"\s*(?=.*[A-Z])(?=.*[a-z])[\w-]{43}\s*", re.ASCII)
-_PASSWORD: Final = re.compile(r"(://[^\s/:]{0,128}:(?!\d+/)|rediss?://(?![^\s@]{0,128}:))(?:(?!://)\S){1,512}(?=@)")
+_PASSWORD: Final = re.compile(
+    r"(://[^\s/:]{0,128}:(?!\d+/|PASSWORD@)|rediss?://(?![^\s@]{0,128}:))(?:(?!://)\S){1,512}(?=@)"
+)
 """The password in ``scheme://user:password@host``. In a Redis URL, a value without a colon is a password too."""
 _ANY_USER_INFO: Final = re.compile(r"\A(.*?://|[^:@]*:).*(?=@)", re.DOTALL)
 """Everything that may be a password in a value that was rejected, and therefore need not be a valid URL."""

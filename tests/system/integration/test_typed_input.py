@@ -8,6 +8,7 @@ import socket
 import subprocess
 from collections.abc import Callable
 from datetime import timedelta
+from pathlib import Path
 
 import pytest
 
@@ -143,3 +144,10 @@ def test_http_error_hides_a_misplaced_key(service: LocalCluster) -> None:
 def test_usage_error_of_server_hides_a_misplaced_key(command: str) -> None:
     done = running.holdfast(*command.split(), KEY)
     assert (done.returncode, "<hidden>" in done.stderr, SECRET in done.stderr) == (2, True, False)
+
+
+@pytest.mark.long
+def test_cluster_with_tls_runs_in_a_directory_whose_name_is_not_utf8(tmp_path: Path) -> None:
+    up = ("up", "--nodes", "1", "--listen", "127.0.0.1:0", "--tls", "--data", str(tmp_path / LATIN_1))
+    done = running.holdfast(*up, "--", running.HOLDFAST, "get", "a", environment=running.environment_in(tmp_path))
+    assert done.returncode == 0, done.stderr
