@@ -185,6 +185,14 @@ spec:
             summary: The certificate {{ $labels.file }} of {{ $labels.instance }} expires within 30 days.
             runbook: docs/operations/runbooks.md#holdfastcertificateexpiring
 
+        - alert: HoldfastCertificateUnusable
+          expr: holdfast_certificate_reload_errors > 0
+          for: 3m
+          labels: {severity: warning}
+          annotations:
+            summary: The server {{ $labels.instance }} cannot use its new certificate files.
+            runbook: docs/operations/runbooks.md#holdfastcertificateunusable
+
         - alert: HoldfastTenantThrottled
           expr: tenant_reason:holdfast_refusals:rate2m > 0
           for: 3m

@@ -73,11 +73,9 @@ async def _run(options: argparse.Namespace, tls: _Tls) -> None:
                 _check_plaintext(router.http.address, allowed=options.plaintext)
         if options.grpc:
             where = options.grpc
-            secured = tls.clients is not None
-            files = TlsFiles(options.tls_cert, options.tls_key, options.tls_client_ca) if secured else None
-            if files is None:
+            if tls.clients is None:
                 _check_plaintext(where, allowed=options.plaintext)
-            await router.listen_grpc(*split_address(where, port_min=0), files)
+            await router.listen_grpc(*split_address(where, port_min=0), tls.clients)
     except TlsUnusable:
         await router.close()
         raise
@@ -89,8 +87,7 @@ async def _run(options: argparse.Namespace, tls: _Tls) -> None:
         raise _PortTaken(f"cannot listen on {where}: {error.strerror or error}") from None
     settle_collector()
     router.heed_signals()
-    certificates = [options.tls_cert, options.tls_peer_cert, options.tls_ca, options.tls_client_ca]
-    expiry = asyncio.create_task(warn_of_expiry(certificates, log))
+    expiry = asyncio.create_task(warn_of_expiry([tls.clients, tls.nodes], log))
     print(json.dumps(listening_line(router)), flush=True)
     try:
         await router.serve()

@@ -193,7 +193,7 @@ async def _serve(options: argparse.Namespace, telemetry: contextlib.AsyncExitSta
         raise _PortTaken(f"cannot listen on {where}: {error.strerror or error}") from None
     settle_collector()
     node.heed_signals()
-    expiry = asyncio.create_task(warn_of_expiry([options.tls_cert, options.tls_ca], log))
+    expiry = asyncio.create_task(warn_of_expiry([tls], log))
     print(json.dumps(listening_line(node) | measured), flush=True)
     try:
         await node.serve()

@@ -82,7 +82,7 @@ MUTANTS = (
     ),
     Mutant(
         "the shell client releases without its secret", Promise.NOTHING_LEFT,
-        _in_shell_client("${secret:+,", "${nothing:+,"),
+        _in_shell_client("${_hf_secret:+,", "${nothing:+,"),
         _shell_test("test_wrapper_preserves_stdin_and_exit_code_and_releases_immediately"),
     ),
 )  # fmt: skip

@@ -9,6 +9,7 @@ import logging
 import os
 import ssl
 
+import msgspec
 import pytest
 import trustme
 from cryptography.hazmat.primitives import serialization
@@ -212,3 +213,13 @@ def test_hosts_are_stored_as_clients_compare_them(tmp_path):
     make_certificates(tmp_path, "c", [], hosts=["Bücher.example.", "[2001:db8::1]", "*.example"])
     der = ssl.PEM_cert_to_DER_cert((tmp_path / "router.pem").read_text())
     assert all(name in der for name in (b"\x82\x15xn--bcher-kva.example", b"\x87\x10\x20\x01\x0d\xb8", b"*.example"))
+
+
+def test_status_can_be_encoded_if_a_path_is_not_utf_8(tmp_path):
+    directory = tmp_path / os.fsdecode(b"M\xfcller")
+    make_certificates(directory, "c", [])
+    loaded = Certificates(files_in(directory))
+    loaded.files.key.unlink()
+    with pytest.raises(TlsUnusable):
+        loaded.refresh()
+    assert repr(msgspec.msgpack.encode(certificate_status([loaded]))).count("udcfcller") == 3

@@ -6,9 +6,8 @@ import asyncio
 import logging
 import threading
 from collections import Counter, defaultdict
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from functools import partial
-from pathlib import Path
 from time import time_ns
 from typing import TYPE_CHECKING, Any, Final
 
@@ -22,7 +21,7 @@ from holdfast.protocol.addresses import check_plaintext, split_address
 from holdfast.protocol.frames import Reason
 from holdfast.protocol.keys import split_key
 from holdfast.protocol.tls import Certificates, TlsFiles, TlsUnusable, watch_certificates
-from holdfast.servers.expiry import warn_of_expiry
+from holdfast.servers.expiry import Source, warn_of_expiry
 from holdfast.servers.settings import SettingError
 from holdfast.servers.telemetry import TraceBudget
 from holdfast.servers.telemetry.metrics import Instruments, Observed
@@ -67,7 +66,7 @@ log = logging.getLogger(SCOPE)
 class AgentMetrics:
     """The agent's metrics. They are copied from its counters at collection time, so they add no cost to requests."""
 
-    def __init__(self, server: AgentServer, certificates: list[Path]) -> None:
+    def __init__(self, server: AgentServer, certificates: Sequence[Source]) -> None:
         self._server = server
         self._keys: Mapping[str, Counter[str]] = {}
         self.instruments = Instruments(SCOPE, KEYS_MAX * len(Reason), lambda: certificates, self._look)
@@ -181,8 +180,8 @@ class AgentTelemetry:
     def __init__(self, server: AgentServer, values: Mapping[str, Any], otlp: Otlp | None) -> None:
         self._address = values["metrics"]
         self._tls = _guard(values) if self._address else None
-        self._files = [values["tls_cert"], values["tls_ca"]] if self._tls is not None else []
-        self._instruments = AgentMetrics(server, self._files).instruments
+        self._loaded = [each for each in (self._tls, server.trust) if each is not None]
+        self._instruments = AgentMetrics(server, self._loaded).instruments
         self._port = MetricsServer(self._instruments, self._tls)
         self._tasks: list[asyncio.Task[None]] = []
         self._otlp = otlp
@@ -192,6 +191,14 @@ class AgentTelemetry:
             otlp.send_metrics(self._instruments)
 
     async def listen(self) -> None:
+        if self._loaded:
+            watching = watch_certificates(
+                self._loaded,
+                now=asyncio.Event(),
+                on_loaded=lambda: log.info("certificates were read again"),
+                on_trouble=lambda why: log.error("certificates cannot be used", extra={"why": why}),
+            )
+            self._tasks = [asyncio.create_task(watching), asyncio.create_task(warn_of_expiry(self._loaded, log))]
         if not self._address:
             return
         try:
@@ -199,14 +206,15 @@ class AgentTelemetry:
         except OSError as error:
             raise SettingError(f"--metrics: cannot listen on {self._address}: {error.strerror or error}") from None
         log.info("the agent serves metrics", extra={"address": self._port.address})
-        if self._tls is not None:
-            watching = watch_certificates(
-                [self._tls],
-                now=asyncio.Event(),
-                on_loaded=lambda: log.info("certificates were read again"),
-                on_trouble=lambda why: log.error("certificates cannot be used", extra={"why": why}),
-            )
-            self._tasks = [asyncio.create_task(watching), asyncio.create_task(warn_of_expiry(self._files, log))]
+
+    def check(self, values: Mapping[str, Any]) -> None:
+        """Raise :class:`SettingError` if a reload with ``values`` would lose the metrics port's certificates."""
+        wanted = _guard(values) if values["metrics"] else None
+        if wanted is not None and self._tls is not None and wanted.files == self._tls.files:
+            try:
+                self._tls.refresh(force=True)
+            except TlsUnusable as error:
+                raise SettingError(f"--metrics: {error}") from None
 
     async def flush(self) -> None:
         if self._tracer is not None:

@@ -24,7 +24,7 @@ from holdfast.protocol.agent import decode_lock_refusal
 from holdfast.protocol.frames import UNREADABLE
 from holdfast.protocol.messages import Msg
 from holdfast.protocol.stream import Splitter, open_socket, pack
-from holdfast.protocol.tls import client_context
+from holdfast.protocol.tls import Trust
 from holdfast.servers.settings import (
     CONFIG_HELP,
     SHOW_HELP,
@@ -124,12 +124,15 @@ def _start(values: Mapping[str, Any], configured: Callable[[], Configuration]) -
     key_files = dict(_key_file(each) for each in values["key_file"])
     mode = int(values["mode"], 8)
     try:
-        listening, saved = passed_on(mode) or (Listening.start(values["listen"] or _path(address), mode), None)
+        passed = passed_on(mode)
+        # After a reload, keep running with an unusable CA file, because exiting would lose the clients' locks.
+        trust = Trust(authority, required=passed is None) if address.tls else None
+        listening, saved = passed or (Listening.start(values["listen"] or _path(address), mode), None)
     except InvalidArgument as error:
         raise Stop(Exit.CONFIG, str(error)) from None
     server = partial(
         _server, Address(address.hosts, address.tls), key_files,
-        Settings(values["idle_locks"], int(values["max_hold"] * 1000)), authority,
+        Settings(values["idle_locks"], int(values["max_hold"] * 1000)), trust,
     )  # fmt: skip
     _run(_serve(server, listening, saved, values, configured))
 
@@ -154,10 +157,10 @@ def _run(main: Coroutine[Any, Any, None]) -> None:
         uvloop.run(main)
 
 
-def _server(address: Address, key_files: dict[int, str], settings: Settings, authority: str | None) -> AgentServer:
+def _server(address: Address, key_files: dict[int, str], settings: Settings, trust: Trust | None) -> AgentServer:
     from holdfast.agent.server import AgentServer  # noqa: PLC0415 - as above
 
-    return AgentServer(address, key_files, settings, client_context(authority) if address.tls else None)
+    return AgentServer(address, key_files, settings, trust)
 
 
 async def _serve(
@@ -198,8 +201,8 @@ async def _serve(
     try:
         while await _next_signal(signals, server, listening) == signal.SIGHUP:
             try:
-                configured()
-            except Stop as error:
+                _check_certificates(configured().values, telemetry)
+            except (Stop, InvalidArgument, SettingError) as error:
                 log.error("not reloaded: %s", error)
             else:
                 await reload(server, listening, signals.empty, telemetry.flush if telemetry is not None else None)
@@ -209,6 +212,15 @@ async def _serve(
         if telemetry is not None:
             await telemetry.close()
     log.info("the agent has ended")
+
+
+def _check_certificates(values: Mapping[str, Any], telemetry: AgentTelemetry | None) -> None:
+    """Raise an error if the next run could not load its certificates, so that this run keeps the ones it has."""
+    address, authority = _service(values["url"], values["ca"])
+    if address.tls:
+        Trust(authority)
+    if telemetry is not None:
+        telemetry.check(values)
 
 
 async def _next_signal(signals: asyncio.Queue[int], server: AgentServer, listening: Listening) -> int:

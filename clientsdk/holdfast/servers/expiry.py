@@ -54,16 +54,21 @@ def certificate_ends(files: Iterable[Source]) -> list[tuple[Path, datetime.datet
 
 def reload_troubles(sources: Iterable[Source]) -> list[str]:
     """Return the reasons why files on disk are not in force."""
-    return sorted({each.trouble for each in sources if isinstance(each, Reloading) and each.trouble})
+    return sorted({encodable(each.trouble) for each in sources if isinstance(each, Reloading) and each.trouble})
 
 
 def certificate_status(sources: Iterable[Source]) -> dict[str, object]:
     """Return the fields about certificates in a server's status."""
     sources = list(sources)
     return {
-        "certificates": {str(file): end.timestamp() for file, end in certificate_ends(sources)},
+        "certificates": {encodable(file): end.timestamp() for file, end in certificate_ends(sources)},
         "certificate_errors": reload_troubles(sources),
     }
+
+
+def encodable(text: Path | str) -> str:
+    """Escape the bytes of a file name that are not UTF-8, which a status or a metric label cannot carry."""
+    return str(text).encode(errors="backslashreplace").decode()
 
 
 def _certificates_of(source: Source) -> dict[Path, tuple[Certificate, ...]]:

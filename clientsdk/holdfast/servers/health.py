@@ -82,6 +82,8 @@ def find_warnings(cluster: ClusterStatus) -> Iterator[Finding]:
 def _server_warnings(name: str, where: tuple[int], server: NodeStatus | RouterStatus) -> Iterator[Finding]:
     if server.loop_late_ms and (late_ms := server.loop_late_ms[1]) > SLOW_LOOP_MS:
         yield Finding("loop", f"{name} has a slow event loop: it runs {late_ms:.0f} ms late (p99)", where)
+    for error in server.certificate_errors:
+        yield Finding("certificate", f"{name} keeps its previous certificates: {error}", where)
     for file, end in server.certificates.items():
         left_s = end - time.time()
         if left_s < CERTIFICATE_DAYS * 86400:

@@ -17,7 +17,7 @@ from holdfast.protocol.levels import KNOWN, NEWEST, OLDEST, stamp_of
 from holdfast.protocol.messages import GroupRole, Msg, NodeRecord, Refusal
 from holdfast.protocol.messages import Role as CallerRole
 from holdfast.protocol.tls import Certificates, watch_certificates
-from holdfast.servers.expiry import certificate_ends
+from holdfast.servers.expiry import certificate_status
 from holdfast.servers.telemetry.histogram import percentiles_ms
 
 from ..formation import (
@@ -441,12 +441,11 @@ class Node:
         }
 
     def _health(self) -> dict[str, object]:
-        files = self._tls.files.certificates if self._tls is not None else ()
         return {
             "sync_ms": percentiles_ms(self.engine.recent_syncs),
             "loop_late_ms": percentiles_ms(self.engine.recent_lateness),
             "clock_ahead_s": round(self._clocks.ahead_s(), 3),
-            "certificates": {str(file): end.timestamp() for file, end in certificate_ends(files)},
+            **certificate_status([self._tls]),
         }
 
     def _group_health(self, group: int) -> dict[str, object]:

@@ -49,6 +49,16 @@ def test_alert_fires_for_expiring_certificates(cluster: WatchedCluster) -> None:
         cluster.command(*certify, "--days", "31")
 
 
+def test_alert_fires_while_a_certificate_file_is_unusable(cluster: WatchedCluster) -> None:
+    key = cluster.tls / "router-key.pem"
+    good = key.read_bytes()
+    with cluster.expecting("HoldfastCertificateUnusable"):
+        key.write_bytes(b"")
+        cluster.fires("HoldfastCertificateUnusable", job="holdfast-router")
+        cluster.status_says(0, "the router keeps its previous certificates")
+        key.write_bytes(good)
+
+
 def test_alert_fires_when_agent_loses_router(cluster: WatchedCluster) -> None:
     with cluster.expecting("HoldfastAgentDisconnected"):
         cluster.router.kill()

@@ -72,6 +72,7 @@ CASES = [
     ("SlowDisk", 180, 120, histogram("holdfast_sync_seconds", 0.1)),
     ("SlowEventLoop", 180, 120, histogram("holdfast_event_loop_late_seconds", 0.25)),
     ("ClockWrong", 180, 0, {"holdfast_clock_ahead_seconds": gauge(1, -1.1)}),
+    ("CertificateUnusable", 180, 0, {"holdfast_certificate_reload_errors": gauge(0, 1)}),
     ("CertificateExpiring", 0, 0, {"holdfast_certificate_expiry_timestamp_seconds": gauge(31 * DAY_S, 30 * DAY_S)}),
     ("TenantThrottled", 180, 120, {'holdfast_admission_operations_total{outcome="rate"}': counter(0, 1)}),
     ("TenantThrottled", 180, 120, {'holdfast_tenant_quota_refusals_total{quota="held"}': counter(0, 1)}),

@@ -36,7 +36,7 @@ from opentelemetry.sdk.metrics.export import (
 from opentelemetry.sdk.resources import Resource
 from opentelemetry.sdk.util.instrumentation import InstrumentationScope
 
-from holdfast.servers.expiry import certificate_ends
+from holdfast.servers.expiry import Source, certificate_ends, encodable, reload_troubles
 
 from .histogram import Durations, recent_durations
 
@@ -67,7 +67,7 @@ class Instruments:
 
     Args:
         points_max: The maximum number of data points per instrument.
-        certificates: Returns the certificate files in use.
+        certificates: Returns the certificates in force.
         look: Runs on the event loop before each collection. The instruments' callbacks run in a thread.
     """
 
@@ -75,7 +75,7 @@ class Instruments:
         self,
         scope: str,
         points_max: int,
-        certificates: Callable[[], Iterable[Path]],
+        certificates: Callable[[], Iterable[Source]],
         look: Callable[[], None] | None = None,
     ) -> None:
         self.look = look or (lambda: None)
@@ -98,9 +98,15 @@ class Instruments:
         self.gauge(
             "certificate.expiry_timestamp_seconds",
             lambda: (
-                Observation(end.timestamp(), {"file": str(file)}) for file, end in certificate_ends(certificates())
+                Observation(end.timestamp(), {"file": encodable(file)})
+                for file, end in certificate_ends(certificates())
             ),
-            "Earliest certificate expiry in each file, in Unix time",
+            "Earliest expiry of the certificates in force from each file, in Unix time",
+        )
+        self.gauge(
+            "certificate.reload_errors",
+            single(lambda: len(reload_troubles(certificates()))),
+            "Reasons why certificate files on disk are not in force",
         )
 
     def counter(self, name: str, observe: Observe, description: str, of: str = "holdfast") -> None:
