@@ -36,7 +36,7 @@ def test_otel_variables_disable_export(monkeypatch, said):
 
 @pytest.mark.parametrize(
     ("sampler", "argument", "ratio"),
-    [("", "", 0), ("always_on", "", 1), ("parentbased_traceidratio", "0.25", 0.25), ("traceidratio", "x", 0)],
+    [("", "", 0), ("always_on", "", 1), ("parentbased_traceidratio", "0.25", 0.25), ("traceidratio", "x", 1)],
 )
 def test_otel_sampler_variables_set_trace_ratio(sampler, argument, ratio):
     assert standard_ratio({"OTEL_TRACES_SAMPLER": sampler, "OTEL_TRACES_SAMPLER_ARG": argument}) == ratio

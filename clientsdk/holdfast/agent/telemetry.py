@@ -12,7 +12,7 @@ from time import time_ns
 from typing import TYPE_CHECKING, Any, Final
 
 from opentelemetry.metrics import Observation
-from opentelemetry.trace import Span, SpanKind
+from opentelemetry.trace import Span, SpanKind, Tracer
 from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapPropagator
 
 from holdfast.core.trace import TraceContext
@@ -142,9 +142,9 @@ class AgentSpan:
 class AgentTracer:
     """Creates spans for the requests that processes have sampled, at most ``per_second`` per tenant."""
 
-    def __init__(self, otlp: Otlp, per_second: int) -> None:
-        self._provider = otlp.tracer_provider()
-        self._tracer = self._provider.get_tracer(SCOPE)
+    def __init__(self, otlp: Otlp, tracer: Tracer, per_second: int) -> None:
+        self._otlp = otlp
+        self._tracer = tracer
         self._budget = TraceBudget(per_second)
         self._open: set[AgentSpan] = set()
 
@@ -167,7 +167,7 @@ class AgentTracer:
         """
         for span in [*self._open]:
             span.abandon("reloaded")
-        thread = threading.Thread(target=self._provider.force_flush, name="otlp", daemon=True)
+        thread = threading.Thread(target=self._otlp.flush_spans, name="otlp", daemon=True)
         # Start the thread from a pool thread, so that it inherits the pool's blocked signals.
         await asyncio.to_thread(thread.start)
         await asyncio.to_thread(thread.join, FLUSH_S)
@@ -187,7 +187,9 @@ class AgentTelemetry:
         self._otlp = otlp
         self._tracer: AgentTracer | None = None
         if otlp is not None:
-            server.agent.tracer = self._tracer = AgentTracer(otlp, values["trace_rate"])
+            # Spans that are never exported would leave the routers' spans without a parent.
+            if (tracer := otlp.tracer()) is not None:
+                server.agent.tracer = self._tracer = AgentTracer(otlp, tracer, values["trace_rate"])
             otlp.send_metrics(self._instruments)
 
     async def listen(self) -> None:

@@ -3,13 +3,19 @@
 from __future__ import annotations
 
 import logging
-import os
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
+from urllib.parse import urlsplit
 
 from holdfast.servers.settings import SettingError
 
+from . import variables
+
 if TYPE_CHECKING:
     from .otlp import Otlp
+
+DEFAULT_ENDPOINT: Final = "http://localhost:4318"
+_EXPORTERS: Final = frozenset({"otlp", "none", "zipkin", "jaeger", "prometheus", "console", "logging", "otlp/stdout"})
+"""The exporters that the specification names."""
 
 log = logging.getLogger("holdfast.telemetry")
 
@@ -17,8 +23,10 @@ log = logging.getLogger("holdfast.telemetry")
 def exporting(server: str, endpoint: str | None, instance: str) -> Otlp | None:
     """Return the OTLP exporter of this process, or None if neither ``endpoint`` nor the environment names a collector.
 
-    Raises :class:`SettingError` if the exporter cannot be configured.
+    Raises :class:`SettingError` if ``endpoint`` is given and the exporter is not installed.
     """
+    if variables.is_disabled():
+        return None
     # Routers create the spans for nodes. Even an idle export thread would slow every system call of a node.
     traces, metrics = "" if server == "node" else _url("traces", endpoint), _url("metrics", endpoint)
     if not traces and not metrics:
@@ -30,26 +38,45 @@ def exporting(server: str, endpoint: str | None, instance: str) -> Otlp | None:
         if endpoint:
             raise SettingError(why) from None
         # Platforms set the standard variables for all programs. That must not keep a server from starting.
-        log.warning("cannot export telemetry", extra={"why": why})
+        _warn(why)
         return None
-    try:
-        return Otlp(server, instance, traces, metrics)
-    except (ValueError, OSError) as error:
-        raise SettingError(f"cannot export by OTLP: {error}; check the OTEL_* variables") from None
+    return Otlp(server, instance, traces, metrics)
 
 
 def _url(signal: str, endpoint: str | None) -> str:
     """Return the collector URL for a signal ("traces" or "metrics"), or an empty string if it is not exported."""
-    said, name = os.environ.get, signal.upper()
-    if said("OTEL_SDK_DISABLED", "").lower() == "true" or "otlp" not in (said(f"OTEL_{name}_EXPORTER") or "otlp"):
-        return ""
-    base = endpoint or said("OTEL_EXPORTER_OTLP_ENDPOINT")
-    url = f"{base.rstrip('/')}/v1/{signal}" if base else ""
+    exporters = variables.read(_exporters, f"{signal.upper()}_EXPORTER")
+    if exporters is not None:
+        if others := sorted(exporters - {"otlp", "none"}):
+            _warn(f"{signal} are exported only by OTLP, not by {', '.join(others)}")
+        if "otlp" not in exporters:
+            return ""
     if endpoint:
-        return url
-    url = said(f"OTEL_EXPORTER_OTLP_{name}_ENDPOINT") or url
-    if url and (said(f"OTEL_EXPORTER_OTLP_{name}_PROTOCOL") or said("OTEL_EXPORTER_OTLP_PROTOCOL")) == "grpc":
-        why = f"{signal} are exported by OTLP over HTTP, not gRPC: set otlp-endpoint to the collector's port 4318"
-        log.warning("cannot export telemetry", extra={"why": why})
+        return _below(endpoint, signal)
+    own, common = variables.of_exporter(signal, "ENDPOINT")
+    url = variables.url(own) or _below(variables.url(common) or (DEFAULT_ENDPOINT if exporters else ""), signal)
+    if not url:
         return ""
+    protocol = variables.word(("http/protobuf", "http/json", "grpc"), *variables.of_exporter(signal, "PROTOCOL"))
+    if protocol == "grpc":
+        _warn(f"{signal} are exported by OTLP over HTTP, not gRPC: set otlp-endpoint to the collector's port 4318")
+        return ""
+    if protocol == "http/json":
+        _warn(f"http/json is not supported, so {signal} are sent to the same URL as http/protobuf")
     return url
+
+
+def _exporters(text: str) -> frozenset[str]:
+    names = frozenset(name.strip().lower() for name in text.split(",")) - {""}
+    if not names & _EXPORTERS:
+        raise ValueError(f"must be otlp or none, got {text!r}")
+    return names
+
+
+def _below(base: str, signal: str) -> str:
+    parts = urlsplit(base)
+    return parts._replace(path=f"{parts.path.rstrip('/')}/v1/{signal}").geturl() if base else ""
+
+
+def _warn(why: str) -> None:
+    log.warning("cannot export telemetry", extra={"why": why})

@@ -20,7 +20,13 @@ from pathlib import Path
 from typing import Final
 
 from opentelemetry.metrics import Observation
-from opentelemetry.sdk.metrics import Exemplar, MeterProvider, ObservableCounter, ObservableGauge
+from opentelemetry.sdk.metrics import (
+    AlwaysOffExemplarFilter,
+    Exemplar,
+    MeterProvider,
+    ObservableCounter,
+    ObservableGauge,
+)
 from opentelemetry.sdk.metrics.export import (
     AggregationTemporality,
     Histogram,
@@ -38,6 +44,7 @@ from opentelemetry.sdk.util.instrumentation import InstrumentationScope
 
 from holdfast.servers.expiry import Source, certificate_ends, encodable, reload_troubles
 
+from . import variables
 from .histogram import Durations, recent_durations
 
 MEDIA_TYPE: Final = "text/plain; version=1.0.0; charset=utf-8"
@@ -84,7 +91,13 @@ class Instruments:
         self._reader = InMemoryMetricReader(
             cardinality_limits={ObservableCounter: points_max, ObservableGauge: points_max}
         )
-        self._provider = MeterProvider([self._reader], shutdown_on_exit=False)
+        self._provider = MeterProvider(
+            [self._reader], Resource.get_empty(), exemplar_filter=AlwaysOffExemplarFilter(), shutdown_on_exit=False
+        )
+        # OTEL_SDK_DISABLED stops the export. It must not empty the page that Prometheus scrapes.
+        self._provider._disabled = False
+        filters = ("trace_based", "always_on", "always_off")
+        self._exemplars = variables.word(filters, "METRICS_EXEMPLAR_FILTER") != "always_off"
         self._meter = self._provider.get_meter(scope)
         self._histograms: list[tuple[str, Callable[[], Measured], str]] = []
         self.loop_watch = LoopWatch()
@@ -153,7 +166,7 @@ class Instruments:
         for metric in self._observed():
             lines += _metric_lines(metric, openmetrics)
         for name, measured, description in self._histograms:
-            lines += _histogram_lines(name.replace(".", "_"), measured(), description, openmetrics)
+            lines += _histogram_lines(name.replace(".", "_"), measured(), description, openmetrics and self._exemplars)
         if openmetrics:
             lines.append("# EOF\n")
         return "".join(lines).encode(errors="replace")
@@ -162,7 +175,10 @@ class Instruments:
         """Return all metrics for an OTLP exporter. Call this in a thread."""
         metrics = list(self._observed())
         for name, measured, description in self._histograms:
-            points = [_histogram_point(labels, durations, self._started_ns) for labels, durations in measured()]
+            points = [
+                _histogram_point(labels, durations, self._started_ns, self._exemplars)
+                for labels, durations in measured()
+            ]
             if points:
                 metrics.append(Metric(name, description, "s", Histogram(points, AggregationTemporality.CUMULATIVE)))
         return MetricsData([ResourceMetrics(source, [ScopeMetrics(self._scope, metrics, "")], "")])
@@ -209,7 +225,9 @@ def _histogram_lines(name: str, measured: Measured, description: str, exemplars:
         yield _sample(f"{name}_sum", labels, durations.sum_s)
 
 
-def _histogram_point(labels: Mapping[str, object], durations: Durations, started_ns: int) -> HistogramDataPoint:
+def _histogram_point(
+    labels: Mapping[str, object], durations: Durations, started_ns: int, exemplars: bool
+) -> HistogramDataPoint:
     counts = list(durations.counts)
     return HistogramDataPoint(
         attributes={name: value if isinstance(value, int) else str(value) for name, value in labels.items()},
@@ -224,6 +242,7 @@ def _histogram_point(labels: Mapping[str, object], durations: Durations, started
         exemplars=[
             Exemplar({}, one.seconds, int(one.unix_s * 1e9), one.span_id, one.trace_id)
             for one in list(durations.exemplars.values())
+            if exemplars
         ],
     )
 

@@ -8,27 +8,36 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import os
 import signal
 import threading
 import time
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
-from functools import lru_cache
-from math import inf
-from typing import Final
+from functools import lru_cache, partial
+from typing import Any, Final
 
+import requests
+from google.protobuf.message import DecodeError
+from opentelemetry.attributes import BoundedAttributes
+from opentelemetry.exporter.otlp.proto.http import Compression
 from opentelemetry.exporter.otlp.proto.http.metric_exporter import OTLPMetricExporter
 from opentelemetry.exporter.otlp.proto.http.trace_exporter import OTLPSpanExporter
+from opentelemetry.metrics import NoOpMeterProvider
+from opentelemetry.proto.collector.metrics.v1.metrics_service_pb2 import ExportMetricsServiceResponse
+from opentelemetry.proto.collector.trace.v1.trace_service_pb2 import ExportTraceServiceResponse
 from opentelemetry.sdk.resources import OTELResourceDetector, Resource
-from opentelemetry.sdk.trace import ReadableSpan, TracerProvider
+from opentelemetry.sdk.trace import ReadableSpan, SpanLimits, TracerProvider
 from opentelemetry.sdk.trace.export import BatchSpanProcessor
+from opentelemetry.sdk.trace.sampling import DEFAULT_ON
+from opentelemetry.sdk.util import BoundedList
 from opentelemetry.sdk.util.instrumentation import InstrumentationScope
-from opentelemetry.trace import Link, SpanContext, SpanKind, Status, StatusCode, TraceFlags, TraceState
+from opentelemetry.trace import Link, SpanContext, SpanKind, Status, StatusCode, TraceFlags, Tracer, TraceState
 
 from holdfast.protocol.limits import LINK_COMPLAINT_S
 from holdfast.protocol.version import package_version
 
+from . import variables
+from .deltas import Deltas
 from .metrics import Instruments
 from .tracing import Span
 
@@ -38,6 +47,10 @@ METRIC_INTERVAL_MS: Final = 60_000
 """The default interval between metric exports, the same as OpenTelemetry's."""
 SPANS_PER_EXPORT: Final = 128
 """The span batch size. It is below OpenTelemetry's default, because encoding a batch blocks the event loop."""
+SPAN_DELAY_MIN_MS: Final = 10
+"""The shortest interval between span exports. With an interval of 0, the export thread would use a whole core."""
+COUNT_LIMIT: Final = 128
+"""OpenTelemetry's default limit on the attributes, events and links of a span."""
 
 _SAMPLED: Final = TraceFlags(TraceFlags.SAMPLED)
 _UNSET: Final = Status()
@@ -59,35 +72,40 @@ class _Resource(Resource):
 class Otlp:
     """The OTLP exporters of one process.
 
-    ``traces`` and ``metrics`` are the URLs for each signal, or empty to disable it. Raises ``ValueError`` if an
-    ``OTEL_*`` variable is invalid.
+    ``traces`` and ``metrics`` are the URLs for each signal, or empty to disable it.
     """
 
     def __init__(self, server: str, instance: str, traces: str, metrics: str) -> None:
         self._server = server
         self._scope = InstrumentationScope(f"holdfast.{server}", package_version())
-        self._resource = _Resource(Resource.create(_identity(server, instance)).merge(OTELResourceDetector().detect()))
-        self._others: dict[tuple[str, str], Resource] = {}
-        self._interval_s = float(os.environ.get("OTEL_METRIC_EXPORT_INTERVAL") or METRIC_INTERVAL_MS) / 1000
-        if not 0 < self._interval_s < inf:
-            raise ValueError("OTEL_METRIC_EXPORT_INTERVAL must be a positive number of milliseconds")
         library = logging.getLogger("opentelemetry")
         library.handlers, library.propagate = [_ThrottledLog(logging.WARNING)], False
-        sized = os.environ.keys() & {"OTEL_BSP_MAX_EXPORT_BATCH_SIZE", "OTEL_BSP_MAX_QUEUE_SIZE"}
-        size = None if sized else SPANS_PER_EXPORT
-        with _signals_blocked():
-            self._spans = BatchSpanProcessor(OTLPSpanExporter(traces), max_export_batch_size=size) if traces else None
-        self._metrics = OTLPMetricExporter(metrics) if metrics else None
+        self._resource = _Resource(Resource.create(_identity(server, instance)).merge(OTELResourceDetector().detect()))
+        self._others: dict[tuple[str, str], Resource] = {}
+        self._interval_s = variables.integer(METRIC_INTERVAL_MS, "METRIC_EXPORT_INTERVAL", least=1) / 1000
+        self._limits = _span_limits()
+        self._spans = _span_processor(traces) if traces else None
+        self._metrics = _metric_exporter(metrics) if metrics else None
+        self._deltas = _deltas()
         self._instruments: Instruments | None = None
         self._sender: threading.Thread | None = None
         self._timer: asyncio.TimerHandle | None = None
 
-    def tracer_provider(self) -> TracerProvider:
-        """Return a tracer provider that exports its spans, for a server that uses OpenTelemetry's tracer."""
-        provider = TracerProvider(resource=self._resource, shutdown_on_exit=False)
+    def tracer(self) -> Tracer | None:
+        """Return an OpenTelemetry tracer that follows the caller's sampling decision, or None if traces are not
+        exported."""
+        if self._spans is None:
+            return None
+        provider = TracerProvider(
+            DEFAULT_ON, self._resource, False, span_limits=self._limits, meter_provider=NoOpMeterProvider()
+        )
+        provider.add_span_processor(self._spans)
+        return provider.get_tracer(self._scope.name)
+
+    def flush_spans(self) -> None:
+        """Export the buffered spans. This blocks, so call it in a thread."""
         if self._spans is not None:
-            provider.add_span_processor(self._spans)
-        return provider
+            self._spans.force_flush()
 
     def send_spans(self, spans: Iterable[Span]) -> None:
         if self._spans is not None:
@@ -97,13 +115,25 @@ class Otlp:
     def _readable(self, span: Span) -> ReadableSpan:
         state = _trace_state(span.tracestate)
         remote = span.kind == "SERVER"
+        count, length, links_max = (
+            self._limits.max_span_attributes,
+            self._limits.max_span_attribute_length,
+            self._limits.max_links,
+        )
+        # The bounded containers are slow, so they are used only where a limit may apply.
+        attributes: Any = span.attributes
+        if length is not None or (count is not None and len(attributes) > count):
+            attributes = BoundedAttributes(count, attributes, max_value_len=length)
+        links: Any = [Link(SpanContext(*link, False, _SAMPLED)) for link in span.links]
+        if links_max is not None and len(links) > links_max:
+            links = BoundedList.from_seq(links_max, links)
         return ReadableSpan(
             span.name,
             SpanContext(span.trace_id, span.span_id, False, _SAMPLED, state),
             SpanContext(span.trace_id, span.parent_id, remote, _SAMPLED) if span.parent_id else None,
             self._resource_of(span),
-            span.attributes,
-            links=[Link(SpanContext(*link, False, _SAMPLED)) for link in span.links],
+            attributes,
+            links=links,
             kind=SpanKind[span.kind],
             status=Status(StatusCode.ERROR, span.error) if span.error else _UNSET,
             start_time=span.start_ns,
@@ -132,12 +162,15 @@ class Otlp:
         self._collect()
 
     def _collect(self) -> None:
-        """Start an export unless the previous one is still running. Values are cumulative, so skipping loses
-        nothing."""
+        """Start an export unless the previous one is still running. The next export includes what was skipped."""
         exporter, instruments = self._metrics, self._instruments
         if exporter is not None and instruments is not None and not (self._sender and self._sender.is_alive()):
             instruments.look()
-            self._sender = _started(lambda: exporter.export(instruments.collect(self._resource)))
+            self._sender = _started(partial(self._export, exporter, instruments))
+
+    def _export(self, exporter: OTLPMetricExporter, instruments: Instruments) -> None:
+        data = instruments.collect(self._resource)
+        exporter.export(data if self._deltas is None else self._deltas.of(data))
 
     async def close(self) -> None:
         """Export the remaining data, waiting at most ``CLOSE_S``. Close the instruments only afterwards."""
@@ -148,6 +181,76 @@ class Otlp:
         for thread in (self._sender, None if self._spans is None else _started(self._spans.shutdown)):
             if thread is not None:
                 await asyncio.to_thread(thread.join, max(ends - time.monotonic(), 0.0))
+
+
+def _span_processor(url: str) -> BatchSpanProcessor:
+    queued = variables.integer(2048, "BSP_MAX_QUEUE_SIZE", least=1)
+    batch = min(variables.integer(SPANS_PER_EXPORT, "BSP_MAX_EXPORT_BATCH_SIZE", least=1), queued)
+    delay_ms = max(variables.integer(5000, "BSP_SCHEDULE_DELAY"), SPAN_DELAY_MIN_MS)
+    timeout_s = variables.timeout_s(30_000, "BSP_EXPORT_TIMEOUT")
+    exporter = OTLPSpanExporter(url, **_connection("traces", timeout_s))
+    with _signals_blocked():
+        return BatchSpanProcessor(
+            exporter, queued, delay_ms, batch, timeout_s * 1000, meter_provider=NoOpMeterProvider()
+        )
+
+
+def _metric_exporter(url: str) -> OTLPMetricExporter:
+    # Histograms have fixed buckets, so this only warns about a request for exponential ones.
+    variables.word(("explicit_bucket_histogram",), "EXPORTER_OTLP_METRICS_DEFAULT_HISTOGRAM_AGGREGATION")
+    return OTLPMetricExporter(url, **_connection("metrics", variables.timeout_s(30_000, "METRIC_EXPORT_TIMEOUT")))
+
+
+def _deltas() -> Deltas | None:
+    preferred = variables.word(("cumulative", "delta", "lowmemory"), "EXPORTER_OTLP_METRICS_TEMPORALITY_PREFERENCE")
+    return None if preferred == "cumulative" else Deltas(counters=preferred == "delta")
+
+
+def _connection(kind: str, export_timeout_s: float) -> dict[str, Any]:
+    """Return the exporter's options for a signal. The library reads the headers and certificates correctly itself."""
+    session = requests.Session()
+    session.hooks["response"].append(partial(_check_response, kind))
+    compression = variables.word(("none", "gzip", "deflate"), *variables.of_exporter(kind, "COMPRESSION"))
+    return {
+        "timeout": min(variables.timeout_s(10_000, *variables.of_exporter(kind, "TIMEOUT")), export_timeout_s),
+        "compression": Compression(compression),
+        "session": session,
+        "meter_provider": NoOpMeterProvider(),
+    }
+
+
+def _check_response(kind: str, response: requests.Response, **_: object) -> None:
+    """Log the losses that the library takes for success: a redirect, and OTLP's partial success."""
+    losses = logging.getLogger(f"opentelemetry.rejected.{kind}")
+    if response.is_redirect:
+        losses.warning("the collector redirects %s (status %d): use its final URL", kind, response.status_code)
+    elif response.ok:
+        try:
+            if kind == "traces":
+                spans = ExportTraceServiceResponse.FromString(response.content).partial_success
+                count, what, why = spans.rejected_spans, "spans", spans.error_message
+            else:
+                points = ExportMetricsServiceResponse.FromString(response.content).partial_success
+                count, what, why = points.rejected_data_points, "data points", points.error_message
+        except DecodeError:
+            return
+        if count or why:
+            losses.warning("the collector rejected %d %s: %.500s", count, what, why or "it gave no reason")
+
+
+def _span_limits() -> SpanLimits:
+    count = variables.integer(COUNT_LIMIT, "ATTRIBUTE_COUNT_LIMIT")
+    length = variables.integer(SpanLimits.UNSET, "ATTRIBUTE_VALUE_LENGTH_LIMIT")
+    return SpanLimits(
+        max_attributes=count,
+        max_events=variables.integer(COUNT_LIMIT, "SPAN_EVENT_COUNT_LIMIT"),
+        max_links=variables.integer(COUNT_LIMIT, "SPAN_LINK_COUNT_LIMIT"),
+        max_span_attributes=variables.integer(count, "SPAN_ATTRIBUTE_COUNT_LIMIT"),
+        max_event_attributes=variables.integer(count, "EVENT_ATTRIBUTE_COUNT_LIMIT"),
+        max_link_attributes=variables.integer(count, "LINK_ATTRIBUTE_COUNT_LIMIT"),
+        max_attribute_length=length,
+        max_span_attribute_length=variables.integer(length, "SPAN_ATTRIBUTE_VALUE_LENGTH_LIMIT"),
+    )
 
 
 @lru_cache(16)
@@ -184,15 +287,19 @@ def _started(work: Callable[[], object]) -> threading.Thread:
 
 
 class _ThrottledLog(logging.Handler):
-    """Logs at most one OpenTelemetry warning per minute. The library itself logs every retry and dropped span."""
+    """Logs at most one warning per minute from each part of OpenTelemetry, which logs every retry and dropped span."""
 
-    _quiet_until = 0.0
+    def __init__(self, level: int) -> None:
+        super().__init__(level)
+        self._quiet_until: dict[str, float] = {}
 
     def emit(self, record: logging.LogRecord) -> None:
+        now = time.monotonic()
         # Skip warnings about a client's invalid tracestate, which the operator cannot fix.
-        if time.monotonic() >= self._quiet_until and not record.name.startswith("opentelemetry.trace"):
-            self._quiet_until = time.monotonic() + LINK_COMPLAINT_S
+        if now >= self._quiet_until.get(record.name, 0.0) and not record.name.startswith("opentelemetry.trace"):
+            self._quiet_until[record.name] = now + LINK_COMPLAINT_S
             why = record.getMessage()
-            if record.name == "opentelemetry.util.re":  # This message would quote the header, which is a secret.
+            # These messages would quote the header, which is a secret.
+            if record.name == "opentelemetry.util.re" or (".exporter." in record.name and "header value" in why):
                 why = "OTEL_EXPORTER_OTLP_HEADERS must be a comma-separated list of NAME=VALUE"
             log.warning("cannot export telemetry", extra={"why": why})

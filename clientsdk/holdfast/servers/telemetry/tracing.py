@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 import os
 from collections.abc import Hashable, Mapping
 from typing import Final, Literal
@@ -12,11 +11,16 @@ import msgspec
 from holdfast.protocol.limits import TRACE_BURST_S
 from holdfast.servers.settings import ratio
 
+from . import variables
+
 BUSY_TENANTS: Final = 10
 """The trace budget of all tenants together, as a multiple of one tenant's budget."""
 BUCKETS_MAX: Final = 10_000
 
-log = logging.getLogger("holdfast.telemetry")
+_SAMPLERS: Final = (
+    "parentbased_always_off", "parentbased_always_on", "parentbased_traceidratio",
+    "always_off", "always_on", "traceidratio",
+)  # fmt: skip
 
 Attributes = dict[str, str | int]
 
@@ -46,14 +50,11 @@ class Span(msgspec.Struct, gc=False):
 
 def standard_ratio(environment: Mapping[str, str] = os.environ) -> float:
     """Return the fraction of requests without a trace context that ``OTEL_TRACES_SAMPLER`` selects for tracing."""
-    sampler = environment.get("OTEL_TRACES_SAMPLER", "").lower().removeprefix("parentbased_")
-    if sampler != "traceidratio":
-        return float(sampler == "always_on")
-    try:
-        return ratio(environment.get("OTEL_TRACES_SAMPLER_ARG") or "1")
-    except ValueError as error:
-        log.warning("OTEL_TRACES_SAMPLER_ARG is ignored", extra={"why": str(error)})
+    sampler = variables.word(_SAMPLERS, "TRACES_SAMPLER", environment=environment).removeprefix("parentbased_")
+    if sampler == "always_off" or variables.is_disabled(environment):
         return 0.0
+    given = variables.read(ratio, "TRACES_SAMPLER_ARG", environment=environment) if sampler == "traceidratio" else None
+    return 1.0 if given is None else given
 
 
 class TraceBudget:
