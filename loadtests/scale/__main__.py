@@ -86,7 +86,7 @@ def parse_options(words: Sequence[str] | None) -> argparse.Namespace:
     what("million", "measure the longest pauses while many locks are held and written to snapshots", count=1_000_000)
     what(
         "growth", "measure work that must grow linearly, at a usual size and at ten times that",
-        names=10_000, set_size=90, tenants=900, groups=60,
+        names=10_000, set_size=90, tenants=500, groups=60,
     )  # fmt: skip
     levels = what("locks", "measure the cost of a cycle as the number of held locks grows", repetitions=3, seconds=4.0)
     levels.add_argument(

@@ -7,7 +7,8 @@ This module checks the permissions to read, to break locks and to end sessions.
 from __future__ import annotations
 
 import time
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterable
+from itertools import islice
 from typing import Any, Final
 
 import msgspec
@@ -134,7 +135,8 @@ class Administration:
 
     async def _list_tenants(self, request: asked.ListTenants, call: _Call) -> asked.TenantPage:
         limit = _limit(request.limit)
-        seen = list(self._directory.tenants.values()) if call.principal.tenant == OPERATOR else [self._tenant("", call)]
+        is_operator = call.principal.tenant == OPERATOR
+        seen = self._directory.tenants_after(request.cursor) if is_operator else [self._tenant("", call)]
         page, cursor = _page(seen, request.cursor, limit)
         return asked.TenantPage([info_of(tenant) for tenant in page], cursor)
 
@@ -179,8 +181,9 @@ class Administration:
 
     async def _usage(self, request: asked.ListUsage, call: _Call) -> asked.UsageList:
         check_permission(call.principal, KeyRole.READ, "")
+        seen: Iterable[Tenant]
         if call.principal.tenant == OPERATOR and not request.tenant:
-            seen = [tenant for tenant in self._directory.tenants.values() if tenant.number != OPERATOR]
+            seen = (tenant for tenant in self._directory.tenants_after(request.cursor) if tenant.number != OPERATOR)
         else:
             seen = [self._holder(request.tenant, call)]
         page, cursor = _page(seen, request.cursor, _limit(request.limit, TENANTS_PER_READ_MAX))
@@ -322,9 +325,9 @@ def _operator(call: _Call) -> None:
         raise Forbidden("only the operator may make this request: use an operator key")
 
 
-def _page(tenants: list[Tenant], cursor: str, limit: int) -> tuple[list[Tenant], str]:
-    """Return one page of tenants, sorted by id, and the cursor of the next page."""
-    later = sorted((tenant for tenant in tenants if tenant.id > cursor), key=lambda tenant: tenant.id)
+def _page(tenants: Iterable[Tenant], cursor: str, limit: int) -> tuple[list[Tenant], str]:
+    """Return one page of ``tenants``, which must be sorted by id, and the cursor of the next page."""
+    later = list(islice((tenant for tenant in tenants if tenant.id > cursor), limit + 1))
     return later[:limit], later[limit - 1].id if len(later) > limit else ""
 
 

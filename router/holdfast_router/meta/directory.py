@@ -12,8 +12,9 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
+from bisect import bisect_right
 from collections import OrderedDict
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 
 import msgspec
 
@@ -77,6 +78,8 @@ class Directory:
         """The quotas by tenant number. The same object is returned for a tenant until that tenant changes."""
         self.meters = Meters(clock)
         self._by_id: dict[str, Tenant] = {}
+        self._sorted_ids: list[str] = []
+        """The keys of ``_by_id`` in order, or an empty list if they have changed since a list last needed them."""
         self._keys: dict[str, tuple[Tenant, ApiKey]] = {}
         self._revoked: OrderedDict[str, None] = OrderedDict()
         """The ids of the last ``KEYS_MAX`` keys that this router has seen revoked."""
@@ -133,6 +136,8 @@ class Directory:
                 for key in known.keys:
                     del self._keys[key.id]
                     before.append((known, key))
+        if changed or deleted:
+            self._sorted_ids = []
         for tenant in changed:
             self.tenants[tenant.number] = self._by_id[tenant.id] = tenant
             self.quotas[tenant.number] = tenant.quotas
@@ -202,6 +207,11 @@ class Directory:
     def named(self, text: str) -> Tenant | None:
         """Return the tenant with the given human-readable id, or None."""
         return self._by_id.get(text)
+
+    def tenants_after(self, cursor: str) -> Iterator[Tenant]:
+        """Return the tenants whose id sorts after ``cursor``, in order. Use the iterator before the next ``await``."""
+        ids = self._sorted_ids = self._sorted_ids or sorted(self._by_id)
+        return (self._by_id[ids[at]] for at in range(bisect_right(ids, cursor), len(ids)))
 
     def key(self, number: str) -> tuple[Tenant, ApiKey] | None:
         return self._keys.get(number)

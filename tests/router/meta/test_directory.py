@@ -211,3 +211,12 @@ def test_listener_is_notified_once_of_each_invalidated_key(directory: Directory)
     assert isinstance(told[-1]["twoaaaaaaaaa"], Forbidden)
     directory.adopt(meta_of(tenant_of(1, two, version=5), version=5))
     assert len(told) == 3
+
+
+def test_tenants_after_a_cursor_are_in_order_and_follow_changes(directory: Directory) -> None:
+    for version, numbers in enumerate(([7, 5, 6], [8, 5, 7]), start=2):
+        tenants = [tenant_of(number, key_of(key_text(f"key{'abcd'[number - 5]}"))) for number in numbers]
+        directory.adopt(meta_of(*tenants, version=version))
+        ids = sorted(tenant.id for tenant in directory.tenants.values())
+        assert [tenant.id for tenant in directory.tenants_after("")] == ids
+        assert [tenant.id for tenant in directory.tenants_after(ids[1])] == ids[2:]
