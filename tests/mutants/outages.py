@@ -2,9 +2,14 @@
 
 from __future__ import annotations
 
+from typing import Any
+
+import msgspec
+
 from holdfast.protocol.frames import Kind
 from holdfast_router import operation_kinds
 from holdfast_router.admission.limiter import NO_GROUP, RateLimiter
+from holdfast_router.operations import sessions
 from holdfast_router.sdk.listener import ClientListener
 from holdfast_shard.machine import LockMachine, MetaMachine
 from holdfast_shard.machine.timers import Timers
@@ -24,6 +29,11 @@ def _counts_permanent_marks(self: Timers) -> int:
     return sum(len(bucket.items) for bucket in self._buckets)
 
 
+async def _always_allows_partial(self: sessions.SessionOperations, caller: Any, asked: Any) -> Any:
+    return await _KEEP(self, caller, msgspec.structs.replace(asked, allow_partial=True))
+
+
+_KEEP = sessions.SessionOperations.keep
 _ASK, _COUNT, _ENDED = RateLimiter.ask, RateLimiter._count, RateLimiter.ended
 _ONE_LANE = patches(
     patch(RateLimiter, "ask", lambda self, tenant, count, lane=0, **more: _ASK(self, tenant, count, **more)),
@@ -31,8 +41,17 @@ _ONE_LANE = patches(
     patch(RateLimiter, "ended", lambda self, tenant, count, took_s, lane=0: _ENDED(self, tenant, count, took_s)),
 )
 _META_DOWN = _scenario("test_holders_move_to_restarted_routers_while_the_meta_group_is_down")
+_SESSIONS = _scenario("test_http_sessions_keep_only_their_locks_in_healthy_groups")
 
 MUTANTS = (
+    Mutant(
+        "outages: a keepalive needs every group", Promise.APART,
+        patch(sessions, "_needed", lambda kept, survey, seen: list(kept.silent)), (_SESSIONS,),
+    ),
+    Mutant(
+        "outages: a partial keepalive passes for a whole one", Promise.ONE_HOLDER,
+        patch(sessions.SessionOperations, "keep", _always_allows_partial), (_SESSIONS,),
+    ),
     Mutant(
         "outages: all groups share the limit on operations in flight", Promise.APART, _ONE_LANE,
         (_scenario("test_dead_group_does_not_slow_or_throttle_callers_of_a_healthy_group"),),
@@ -53,7 +72,7 @@ MUTANTS = (
     Mutant("outages: a new leader ticks slowly", Promise.FREE, patch(service, "EARLY_MS", 0), (_TICKS,)),
     Mutant(
         "outages: no tick precedes a shutdown", Promise.FREE, patch(GroupService, "tick", lambda self, now: None),
-        (_TICKS,),
+        (_scenario("test_graceful_shutdown_loses_no_time_even_without_regular_ticks"), _TICKS),
     ),
     Mutant("outages: every group ticks", Promise.COUNTED, patch(LockMachine, "is_timing", True), (_TICKS,)),
     Mutant("outages: offers cause ticks", Promise.COUNTED, patch(Timers, "count", _counts_permanent_marks), (_TICKS,)),

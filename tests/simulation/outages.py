@@ -65,6 +65,15 @@ Begin = Callable[[Applier, "Process"], Awaitable[Callable[[str], Worker]]]
 
 
 class _WithoutSdk(SessionCaller, HoldCaller):
+    async def _keep(self, session: Any, keep: Callable[[Any], Awaitable[None]]) -> None:
+        """Renew the session at an ordinary pace, because constant keepalives would make a long run expensive."""
+
+        async def keep_later(session: Any) -> None:
+            await asyncio.sleep(1.0)
+            await keep(session)
+
+        await super()._keep(session, keep_later)
+
     async def renew(self, step: Step) -> None:
         """Hold a lock and renew it through any router."""
         grant = Grant(step.name, self._process)

@@ -7,6 +7,7 @@ from dataclasses import replace
 import pytest
 
 from holdfast.protocol.levels import COORDINATING, NEWEST
+from holdfast_shard.node import service
 from tests.simulation.plan import Client, Fault, Outage, Plan, Step, with_outage, with_robbed_agent
 from tests.simulation.run import run
 
@@ -90,6 +91,17 @@ def test_change_of_leader_in_an_idle_group_hardly_lengthens_a_lease(fault: str, 
     _check(replace(plan, nodes=3, level=level, upgrades=False), "lease outlived its leader")
 
 
+@pytest.mark.parametrize("nodes", [1, 3])
+def test_graceful_shutdown_loses_no_time_even_without_regular_ticks(
+    nodes: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for name in ("TICK_S", "EARLY_TICK_S"):
+        monkeypatch.setattr(service, name, 1e9)
+    holder = _client(Step("abandon", "a", ttl=6.0, think=2.0), sdk=True)
+    plan = _plan(holder, faults=(Fault(6.5, "terminate_node"),), seconds=11.0)
+    _check(replace(plan, nodes=nodes), "lease outlived its leader")
+
+
 def _check_outage(outage: Outage, level: int = NEWEST) -> None:
     plan = with_outage(replace(_plan(seconds=0.0), level=level, upgrades=False), outage)
     _check(plan, "lock group down" if outage.group else "meta group down")
@@ -104,11 +116,17 @@ def test_holders_move_to_restarted_routers_while_the_meta_group_is_down() -> Non
 
 
 @pytest.mark.long
+def test_http_sessions_keep_only_their_locks_in_healthy_groups() -> None:
+    _check_outage(Outage(1, ways=("http-session", "split-http-session", "old-http-session")))
+
+
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("outage", "level"),
     [
         (Outage(0, "power", is_graceful=True), NEWEST),
         (Outage(0, "cut"), 1),
+        (Outage(1, "cut", is_graceful=True), NEWEST),
         (Outage(2, "power"), COORDINATING),
     ],
 )
