@@ -127,7 +127,7 @@ def test_http_sessions_keep_only_their_locks_in_healthy_groups() -> None:
         (Outage(0, "power", is_graceful=True), NEWEST),
         (Outage(0, "cut"), 1),
         (Outage(1, "cut", is_graceful=True), NEWEST),
-        (Outage(2, "power"), COORDINATING),
+        (Outage(2, "power", ways=("agent", "grpc", "split-sdk-session", "old-attach")), COORDINATING),
     ],
 )
 def test_every_way_to_hold_a_lock_works_while_another_group_is_down(outage: Outage, level: int) -> None:

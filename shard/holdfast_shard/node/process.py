@@ -259,6 +259,7 @@ class Node:
 
     async def _hand_over(self) -> None:
         """Transfer leadership before a graceful shutdown, so that the other nodes need not detect a failure first."""
+        self.engine.tick()
         deadline = self._loop.time() + HANDOVER_S
         while self._failure is None and self.engine.host.hand_over_all(self._now()):
             if self._loop.time() >= deadline:
