@@ -169,7 +169,9 @@ class SessionOperations:
                 pass
             else:
                 _check_incarnation(key, views)
-        empty = set() if survey is None else {number for number in survey.silent if not survey.note(number).holds}
+        empty: set[int] = set()
+        if survey is not None and len(survey.silent) == 1:
+            empty = {number for number in survey.silent if not survey.note(number).holds}
         options = Options(session=key.reference, now=True)
         done = await parts.each(lambda group: ask(core, Kind.END, options=options, group=group), insist=not empty)
         errors = [error for number, error in done.silent.items() if number not in empty]

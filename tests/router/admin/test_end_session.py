@@ -15,8 +15,9 @@ from holdfast.protocol.frames import Answers, Kind, Options, Status
 from holdfast.protocol.tenants import KeyRole, Principal
 from holdfast_router.admin.locks import LockAdmin, StateBefore
 from holdfast_router.meta.client import InternalClient, MetadataClient
-from holdfast_router.operations import sessions
+from holdfast_router.operations import Caller, requests, sessions
 from holdfast_router.operations.local_link import Answer
+from holdfast_router.operations.signed_text import SESSION, SessionKey, TextSigner
 from tests.support.tenants import key_of, key_text, tenant_of
 
 OK, GONE, SILENT = int(Status.OK), int(Status.LEASE_ENDED), -1
@@ -83,26 +84,23 @@ async def test_ending_a_session_in_only_the_reachable_groups_has_an_unknown_outc
 
 
 @pytest.mark.parametrize(
-    ("kind", "ends", "error"),
-    [
-        (Kind.END, (OK, SILENT), OutcomeUnknown),
-        (Kind.END, (SILENT, OK), OutcomeUnknown),
-        (Kind.END, (GONE, SILENT), Unavailable),
-        (Kind.KEEPALIVE, (OK, SILENT), Unavailable),
-    ],
+    ("ends", "error"), [((OK, SILENT), OutcomeUnknown), ((SILENT, OK), OutcomeUnknown), ((GONE, SILENT), Unavailable)]
 )
-async def test_partial_session_end_over_http_or_grpc_has_unknown_outcome(
-    monkeypatch: pytest.MonkeyPatch, kind: Kind, ends: tuple[int, ...], error: type[HoldfastError]
+async def test_partial_end_of_a_session_without_notes_has_unknown_outcome(
+    monkeypatch: pytest.MonkeyPatch, ends: tuple[int, ...], error: type[HoldfastError]
 ) -> None:
-    async def ask(core: object, kind: Kind, *, options: Options, group: int, ttl_ms: int) -> Answer:
-        if ends[group] == SILENT:
+    async def ask(core: object, kind: Kind, *, options: Options, group: Any) -> Answer:
+        if ends[group.number] == SILENT:
             raise Unavailable("no leader")
-        return Answer(ends[group], 0, 0.0, None)
+        return Answer(ends[group.number], 0, 0.0, [0, ""])
 
     monkeypatch.setattr(sessions, "ask", ask)
-    core = SimpleNamespace(all_groups=lambda: range(len(ends)))
+    core = SimpleNamespace(all_groups=lambda: [SimpleNamespace(number=number) for number in range(len(ends))])
+    signer = TextSigner("secret")
+    operations = sessions.SessionOperations(lambda _: cast(ClientCore, core), signer, lambda _: 1000)
+    asked = requests.EndSession(session=signer.sign(1, SESSION, SessionKey(bytes(16), 1000)))
     with pytest.raises(error) as caught:
-        await sessions._everywhere(cast(ClientCore, core), kind, Options(), 0)
+        await operations.end(Caller(Principal(1, "key", KeyRole.LOCKS), 0.0), asked)
     assert type(caught.value) is error
 
 
