@@ -14,12 +14,13 @@ from dataclasses import dataclass
 import uvloop
 
 from holdfast.protocol.addresses import check_plaintext, split_address
+from holdfast.protocol.redact import without_secrets
 from holdfast.protocol.tls import Certificates, TlsFiles, TlsUnusable
 from holdfast.servers.expiry import warn_of_expiry
 from holdfast.servers.formation import FormationError, read_formation
 from holdfast.servers.logs import configure_logs, log_end, log_start
 from holdfast.servers.process import prepare, settle_collector
-from holdfast.servers.settings import SettingError, add_options, apply
+from holdfast.servers.settings import Parser, SettingError, add_options, apply
 from holdfast.servers.telemetry import exporting, standard_ratio
 
 from .admission import RedisUrlUnusable
@@ -39,7 +40,7 @@ class _PortTaken(Exception):
 
 
 def _arguments() -> argparse.ArgumentParser:
-    parser = argparse.ArgumentParser(
+    parser = Parser(
         prog="holdfast router",
         description="Run a router until SIGTERM or SIGINT. Routers are stateless, so you can run as many as you need.",
     )
@@ -165,7 +166,7 @@ def main() -> int:
 
 def _fail(code: int, error: Exception) -> int:
     log_end(log, code, error)
-    print(f"holdfast router: {error}", file=sys.stderr, flush=True)
+    print(f"holdfast router: {without_secrets(str(error))}", file=sys.stderr, flush=True)
     return code
 
 

@@ -16,12 +16,21 @@ import uvloop
 
 from holdfast.protocol.addresses import check_plaintext, split_address
 from holdfast.protocol.characters import PYTHONS
+from holdfast.protocol.redact import without_secrets
 from holdfast.protocol.tls import Certificates, TlsFiles, TlsUnusable
 from holdfast.servers.expiry import warn_of_expiry
 from holdfast.servers.formation import FormationError
 from holdfast.servers.logs import configure_logs, log_end, log_start
 from holdfast.servers.process import prepare, settle_collector
-from holdfast.servers.settings import SettingError, add_options, apply, is_wildcard, reachable_address
+from holdfast.servers.settings import (
+    Parser,
+    SettingError,
+    add_options,
+    apply,
+    is_wildcard,
+    path_argument,
+    reachable_address,
+)
 from holdfast.servers.telemetry import exporting
 
 from .formation import (
@@ -52,7 +61,7 @@ STATE_THE_PYTHON = (
 
 
 def _arguments() -> argparse.ArgumentParser:
-    parser = argparse.ArgumentParser(prog="holdfast node")
+    parser = Parser(prog="holdfast node")
     commands = parser.add_subparsers(dest="command", required=True, metavar="COMMAND")
     form = commands.add_parser(
         "form",
@@ -69,7 +78,7 @@ def _arguments() -> argparse.ArgumentParser:
     )
     form.add_argument(
         "--out",
-        type=Path,
+        type=path_argument,
         required=True,
         metavar="DIR",
         help="Directory in which to create node-1, node-2, ... and formation.json (required).",
@@ -101,19 +110,19 @@ def _arguments() -> argparse.ArgumentParser:
         description="Create a new data directory for a node whose disk was lost. Stop all nodes first.",
     )
     replace.add_argument(
-        "survivors", type=Path, nargs="*", metavar="DIR", help="Data directories of all surviving nodes."
+        "survivors", type=path_argument, nargs="*", metavar="DIR", help="Data directories of all surviving nodes."
     )
     replace.add_argument(
         "--node", type=int, required=True, metavar="N", help="Number of the node whose disk was lost (required)."
     )
     replace.add_argument(
         "--out",
-        type=Path,
+        type=path_argument,
         required=True,
         metavar="DIR",
         help="Path of the new data directory, which must be empty (required).",
     )
-    replace.add_argument("--data", type=Path, nargs="+", default=[], help=argparse.SUPPRESS)  # old form of DIR
+    replace.add_argument("--data", type=path_argument, nargs="+", default=[], help=argparse.SUPPRESS)  # old form of DIR
     return parser
 
 
@@ -244,7 +253,10 @@ def main() -> int:
     options, rest = parser.parse_known_args()
     if options.command == "replace":
         # Directories may also appear between options, where argparse does not accept positional arguments.
-        options.survivors += [*options.data, *(Path(word) for word in rest if not word.startswith("-"))]
+        try:
+            options.survivors += [*options.data, *(path_argument(word) for word in rest if not word.startswith("-"))]
+        except argparse.ArgumentTypeError as error:
+            parser.error(f"argument DIR: {error}")
         rest = [word for word in rest if word.startswith("-")]
     if options.command == "node":
         configuration = apply(parser, "node", options, rest)
@@ -286,7 +298,7 @@ def main() -> int:
 
 def _fail(code: int, error: Exception) -> int:
     log_end(log, code, error)
-    print(f"holdfast node: {error}", file=sys.stderr, flush=True)
+    print(f"holdfast node: {without_secrets(str(error))}", file=sys.stderr, flush=True)
     return code
 
 
