@@ -41,20 +41,20 @@ _ONE_LANE = patches(
     patch(RateLimiter, "ended", lambda self, tenant, count, took_s, lane=0: _ENDED(self, tenant, count, took_s)),
 )
 _META_DOWN = _scenario("test_holders_move_to_restarted_routers_while_the_meta_group_is_down")
-_SESSIONS = _scenario("test_http_sessions_keep_only_their_locks_in_healthy_groups")
+_GROUP_DOWN = _scenario("test_dead_group_hurts_neither_callers_nor_sessions_of_a_healthy_group")
 
 MUTANTS = (
     Mutant(
         "outages: a keepalive needs every group", Promise.APART,
-        patch(sessions, "_needed", lambda kept, survey, seen: list(kept.silent)), (_SESSIONS,),
+        patch(sessions, "_needed", lambda kept, survey, seen: list(kept.silent)), (_GROUP_DOWN,),
     ),
     Mutant(
         "outages: a partial keepalive passes for a whole one", Promise.ONE_HOLDER,
-        patch(sessions.SessionOperations, "keep", _always_allows_partial), (_SESSIONS,),
+        patch(sessions.SessionOperations, "keep", _always_allows_partial), (_GROUP_DOWN,),
     ),
     Mutant(
         "outages: all groups share the limit on operations in flight", Promise.APART, _ONE_LANE,
-        (_scenario("test_dead_group_does_not_slow_or_throttle_callers_of_a_healthy_group"),),
+        (_GROUP_DOWN,),
     ),
     Mutant(
         "outages: REGISTER needs the meta group", Promise.APART,

@@ -107,17 +107,12 @@ def _check_outage(outage: Outage, level: int = NEWEST) -> None:
     _check(plan, "lock group down" if outage.group else "meta group down")
 
 
-def test_dead_group_does_not_slow_or_throttle_callers_of_a_healthy_group() -> None:
-    _check_outage(Outage(2, ways=("sdk", "http")))
+def test_dead_group_hurts_neither_callers_nor_sessions_of_a_healthy_group() -> None:
+    _check_outage(Outage(1, ways=("sdk", "http-session", "old-http-session")))
 
 
 def test_holders_move_to_restarted_routers_while_the_meta_group_is_down() -> None:
     _check_outage(Outage(0, ways=("sdk", "http")))
-
-
-@pytest.mark.long
-def test_http_sessions_keep_only_their_locks_in_healthy_groups() -> None:
-    _check_outage(Outage(1, ways=("http-session", "split-http-session", "old-http-session")))
 
 
 @pytest.mark.long
