@@ -141,6 +141,8 @@ def _announced(cluster: LocalCluster) -> Iterator[None]:
             cluster.url, cluster.api_key, os.getpid(), cluster.operator_key, str(cluster.authority or "")
         )
         path = announce(found, cluster.url.partition("://")[2])
+    except UnicodeEncodeError:
+        note(f"other terminals will need HOLDFAST_URL, HOLDFAST_API_KEY and {CA_VARIABLE}: the CA's path is not UTF-8")
     except OSError as error:
         # The file is only a convenience. A user without a home directory can set the two variables instead.
         note(f"other terminals will need HOLDFAST_URL and HOLDFAST_API_KEY: {error}")
