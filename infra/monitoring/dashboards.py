@@ -517,7 +517,7 @@ def main(directory: Path) -> None:
     tenants, groups = in_namespace("holdfast_tenant_quota"), in_namespace("holdfast_group_led")
     for name, rows, variables in (
         ("service", SERVICE_ROWS, []),
-        ("tenant", TENANT_ROWS, [variable("tenant", tenants)]),
+        ("tenant", TENANT_ROWS, [variable("tenant", tenants, several=True)]),
         ("group", GROUP_ROWS, [variable("group", groups, several=True)]),
         ("contention", CONTENTION_ROWS, [variable("tenant", tenants, several=True)]),
     ):

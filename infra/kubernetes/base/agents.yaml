@@ -14,6 +14,8 @@ spec:
       automountServiceAccountToken: false
       hostPID: true # to detect when processes in other pods exit, even before Linux 6.5
       priorityClassName: system-node-critical
+      tolerations:
+        - operator: Exists # pods on tainted machines need an agent too
       containers:
         - name: agent
           image: holdfast
@@ -41,3 +43,14 @@ spec:
           configMap: {name: holdfast-authority}
         - name: socket
           hostPath: {path: /run/holdfast, type: DirectoryOrCreate}
+---
+# Some clusters, such as GKE, admit this priority class outside kube-system only in a namespace with a quota for it.
+apiVersion: v1
+kind: ResourceQuota
+metadata:
+  name: holdfast-agent
+spec:
+  hard: {pods: "10000"}
+  scopeSelector:
+    matchExpressions:
+      - {scopeName: PriorityClass, operator: In, values: [system-node-critical]}

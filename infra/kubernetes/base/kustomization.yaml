@@ -13,6 +13,7 @@ configMapGenerator:
   - name: holdfast-settings
     files:
       - holdfast.toml
+      - ready.py
 images:
   - name: holdfast
     newTag: latest

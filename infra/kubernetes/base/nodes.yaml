@@ -16,8 +16,7 @@ metadata:
 spec:
   serviceName: holdfast-node
   replicas: 3 # fixed when the cluster is formed; more nodes need a new cluster
-  podManagementPolicy: Parallel
-  minReadySeconds: 30 # lets a node catch up before an update stops the next node
+  podManagementPolicy: Parallel # no node is ready before a majority runs
   selector:
     matchLabels: {app: holdfast-node}
   template:
@@ -29,6 +28,7 @@ spec:
       terminationGracePeriodSeconds: 30
       topologySpreadConstraints:
         - maxSkew: 1
+          minDomains: 3 # with fewer machines, a pod stays pending instead of sharing one
           topologyKey: kubernetes.io/hostname
           whenUnsatisfiable: DoNotSchedule
           labelSelector:
@@ -51,7 +51,7 @@ spec:
         - name: data
           image: holdfast
           imagePullPolicy: IfNotPresent
-          command: ["sh", "-c", "until [ -d /data/node ]; do sleep 1; done"]
+          command: ["sh", "-c", "trap 'exit 1' TERM; until [ -d /data/node ]; do sleep 1; done; sync"]
           securityContext: &confined
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true
@@ -73,8 +73,12 @@ spec:
           ports:
             - {name: nodes, containerPort: 7001}
             - {name: metrics, containerPort: 7002}
+          # Ready means caught up in every group. An update or a drain waits for that before it stops the next node.
           readinessProbe:
-            tcpSocket: {port: nodes}
+            exec:
+              command: ["python", "/etc/holdfast/ready.py", "/etc/holdfast/holdfast.toml"]
+            periodSeconds: 5
+            timeoutSeconds: 5
           resources:
             requests: {cpu: "1", memory: 1Gi}
             limits: {memory: 2Gi}
@@ -92,7 +96,7 @@ spec:
     - metadata:
         name: data
       spec:
-        accessModes: [ReadWriteOncePod]
+        accessModes: [ReadWriteOnce] # 1.30 and 1.31 do not apply fsGroup to the single-pod mode
         resources:
           requests: {storage: 20Gi}
 ---

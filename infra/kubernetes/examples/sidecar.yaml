@@ -14,6 +14,7 @@ spec:
       initContainers:
         - name: holdfast-agent
           image: holdfast
+          imagePullPolicy: IfNotPresent
           restartPolicy: Always # a sidecar: it starts before the program and stops after it
           args: ["agent"]
           env:
@@ -26,6 +27,7 @@ spec:
               command: ["holdfast", "agent", "status"]
             periodSeconds: 1
             timeoutSeconds: 5
+            failureThreshold: 60
           volumeMounts:
             - {name: socket, mountPath: /run/holdfast}
             - {name: authority, mountPath: /tls}
@@ -43,4 +45,4 @@ spec:
         - name: socket
           emptyDir: {}
         - name: authority
-          configMap: {name: holdfast-authority}
+          configMap: {name: holdfast-authority} # copy it to this namespace

@@ -304,6 +304,9 @@ class Follower:
         self._elections = elections
         self._acked = (0, 0)
         """The (term, index) of the last acknowledgement."""
+        self.leader_term = 0
+        self.leader_commit = 0
+        """The commit index in the last heartbeat, which came from the leader of `leader_term`."""
 
     def on_append(self, peer: int, message: Append, now: float) -> None:
         replica = self._replica
@@ -400,6 +403,8 @@ class Follower:
         replica = self._replica
         if not self._elections.follow(peer, term, now):
             return None
+        self.leader_term = term
+        self.leader_commit = commit
         matched = replica.durability.matched(term)
         if commit > replica.log.commit_index:
             self.raise_commit(peer, term, commit, now)

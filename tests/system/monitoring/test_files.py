@@ -36,7 +36,8 @@ def test_kubernetes_manifests_are_valid_and_include_monitoring(folder: str, tmp_
     built = output_of("kustomize", "build", INFRA / "kubernetes" / folder)
     (tmp_path / "built.yaml").write_text(built)
     sidecar = INFRA / "kubernetes" / "examples" / "sidecar.yaml"
-    output_of("kubernetes-validate", "--strict", "-k", "1.30", tmp_path / "built.yaml", sidecar)
+    for version in ("1.30", "1.34"):
+        output_of("kubernetes-validate", "--strict", "-k", version, tmp_path / "built.yaml", sidecar)
     assert of_kind(built, "PrometheusRule")["holdfast"]["spec"] == yaml.safe_load(rule_file())
     boards = of_kind(built, "ConfigMap")["holdfast-dashboards"]["data"]
     assert {Path(name).stem: json.loads(text) for name, text in boards.items()} == dashboards()

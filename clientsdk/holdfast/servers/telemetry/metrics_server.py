@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import re
+from collections.abc import Awaitable, Callable
 from typing import Final
 
 from holdfast.protocol.addresses import join_address
@@ -26,9 +27,13 @@ log = logging.getLogger("holdfast.telemetry")
 
 class MetricsServer:
     """Serves ``GET /metrics``, one request per connection. With TLS, clients need a certificate from the cluster's
-    CA."""
+    CA.
 
-    def __init__(self, instruments: Instruments, tls: Certificates | None) -> None:
+    With ``why_unready``, it also serves ``GET /readyz``, which succeeds if that function returns an empty string.
+    """
+
+    def __init__(self, instruments: Instruments, tls: Certificates | None, why_unready: Callable[[], Awaitable[str]] | None = None) -> None:
+        self._why_unready = why_unready
         self._instruments = instruments
         self._log_throttle = LogThrottle()
         self._acceptor = Acceptor(
@@ -68,7 +73,11 @@ class MetricsServer:
 
     async def _answer(self, head: bytes) -> bytes:
         asked = head.split(b"\r\n", 1)[0].split(b" ")
-        if len(asked) == 3 and asked[0] == b"GET" and asked[1].split(b"?")[0] == b"/metrics":
+        path = asked[1].split(b"?")[0] if len(asked) == 3 and asked[0] == b"GET" else b""
+        if path == b"/readyz" and self._why_unready is not None:
+            why = await self._why_unready()
+            return _response("503 Service Unavailable" if why else "200 OK", "text/plain", f"{why or 'ready'}\n".encode())
+        if path == b"/metrics":
             accept = b",".join(_ACCEPT.findall(head)).decode("latin-1")
             return _response("200 OK", *await self._instruments.page(accept))
         return _response("404 Not Found", "text/plain", b"this port serves only GET /metrics\n")
