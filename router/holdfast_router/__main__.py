@@ -13,7 +13,7 @@ from dataclasses import dataclass
 
 import uvloop
 
-from holdfast.protocol.addresses import check_plaintext, split_address
+from holdfast.protocol.addresses import split_address
 from holdfast.protocol.redact import without_secrets
 from holdfast.protocol.tls import Certificates, TlsFiles, TlsUnusable
 from holdfast.servers.expiry import warn_of_expiry
@@ -21,6 +21,7 @@ from holdfast.servers.formation import FormationError, read_formation
 from holdfast.servers.logs import configure_logs, log_end, log_start
 from holdfast.servers.process import prepare, settle_collector
 from holdfast.servers.settings import Parser, SettingError, add_options, apply
+from holdfast.servers.startup import AddressUnavailable, cannot_listen, require_plaintext
 from holdfast.servers.telemetry import exporting, standard_ratio
 
 from .admission import RedisUrlUnusable
@@ -29,14 +30,6 @@ from .process import Router, listening_line
 log = logging.getLogger("holdfast.router")
 
 EXIT_USAGE, EXIT_DATA, EXIT_PORT = 2, 3, 5
-
-
-class _NoSuchHost(Exception):
-    pass
-
-
-class _PortTaken(Exception):
-    pass
 
 
 def _arguments() -> argparse.ArgumentParser:
@@ -52,7 +45,7 @@ async def _run(options: argparse.Namespace, tls: _Tls) -> None:
     formation = read_formation(options.formation)
     if tls.nodes is None:
         for node in formation.nodes:
-            _check_plaintext(node.address, allowed=options.plaintext)
+            require_plaintext(node.address, allowed=options.plaintext)
     router = Router(
         formation,
         tls.nodes,
@@ -66,26 +59,23 @@ async def _run(options: argparse.Namespace, tls: _Tls) -> None:
     try:
         await router.listen(*split_address(where, port_min=0), tls.clients)
         if tls.clients is None:
-            _check_plaintext(router.address, allowed=options.plaintext)
+            require_plaintext(router.address, allowed=options.plaintext)
         if options.http:
             where = options.http
             await router.listen_http(*split_address(where, port_min=0), tls.clients, cors_origins=options.cors_origin)
             if tls.clients is None and router.http is not None:
-                _check_plaintext(router.http.address, allowed=options.plaintext)
+                require_plaintext(router.http.address, allowed=options.plaintext)
         if options.grpc:
             where = options.grpc
             if tls.clients is None:
-                _check_plaintext(where, allowed=options.plaintext)
+                require_plaintext(where, allowed=options.plaintext)
             await router.listen_grpc(*split_address(where, port_min=0), tls.clients)
-    except TlsUnusable:
+    except (TlsUnusable, SettingError, AddressUnavailable):
         await router.close()
         raise
-    except (socket.gaierror, UnicodeError) as error:
+    except (OSError, UnicodeError) as error:
         await router.close()
-        raise _NoSuchHost(f"cannot listen on {where}: {error}; use an address of this machine") from None
-    except OSError as error:
-        await router.close()
-        raise _PortTaken(f"cannot listen on {where}: {error.strerror or error}") from None
+        raise cannot_listen(where, error) from None
     settle_collector()
     router.heed_signals()
     expiry = asyncio.create_task(warn_of_expiry([tls.clients, tls.nodes], log))
@@ -114,14 +104,6 @@ def _tls(options: argparse.Namespace) -> _Tls:
         Certificates(TlsFiles(cert, key, options.tls_client_ca)) if cert is not None else None,
         Certificates(TlsFiles(*peer, options.tls_ca)) if options.tls_ca is not None else None,
     )
-
-
-def _check_plaintext(address: str, *, allowed: bool) -> None:
-    """Raise :class:`TlsUnusable` if unencrypted traffic is not allowed on ``address``."""
-    try:
-        check_plaintext(address, allowed=allowed)
-    except ValueError as error:
-        raise TlsUnusable(str(error)) from None
 
 
 def main() -> int:
@@ -155,9 +137,9 @@ def main() -> int:
         uvloop.run(_run(options, tls))
     except FormationError as error:
         return _fail(EXIT_DATA, error)
-    except (_NoSuchHost, TlsUnusable, RedisUrlUnusable, SettingError) as error:
+    except (TlsUnusable, RedisUrlUnusable, SettingError) as error:
         return _fail(EXIT_USAGE, error)
-    except _PortTaken as error:
+    except AddressUnavailable as error:
         return _fail(EXIT_PORT, error)
     except (KeyboardInterrupt, asyncio.CancelledError):
         return 0

@@ -7,14 +7,14 @@ import asyncio
 import contextlib
 import json
 import logging
-import socket
 import sys
 import time
+from functools import partial
 from pathlib import Path
 
 import uvloop
 
-from holdfast.protocol.addresses import check_plaintext, split_address
+from holdfast.protocol.addresses import split_address
 from holdfast.protocol.characters import PYTHONS
 from holdfast.protocol.redact import without_secrets
 from holdfast.protocol.tls import Certificates, TlsFiles, TlsUnusable
@@ -31,6 +31,7 @@ from holdfast.servers.settings import (
     path_argument,
     reachable_address,
 )
+from holdfast.servers.startup import AddressUnavailable, cannot_listen, require_plaintext
 from holdfast.servers.telemetry import exporting
 
 from .formation import (
@@ -45,6 +46,7 @@ from .machine import NewerRelease
 from .machine.text_rules import PythonUnknown
 from .node.environment import NodeEnvironment
 from .node.process import Node, listening_line
+from .node.readiness import why_unready
 from .raft import LogDamaged
 from .raft.disk import DirectoryInUse, DiskError, DiskFull
 from .raft.journal import JournalDamaged, JournalFailed
@@ -173,10 +175,11 @@ async def _measure(
         return {}
     from holdfast.servers.telemetry.metrics_server import MetricsServer  # noqa: PLC0415 - slow to import
 
-    server = closing.enter_context(contextlib.closing(MetricsServer(instruments, tls)))
+    readiness = partial(why_unready, node.engine.host.replicas)
+    server = closing.enter_context(contextlib.closing(MetricsServer(instruments, tls, readiness)))
     await server.listen(*split_address(options.metrics, port_min=0))
     if tls is None:
-        _check_plaintext(server.address, allowed=options.plaintext)
+        require_plaintext(server.address, allowed=options.plaintext)
     return {"metrics": server.address}
 
 
@@ -188,18 +191,15 @@ async def _serve(options: argparse.Namespace, telemetry: contextlib.AsyncExitSta
     try:
         await node.run()
         if tls is None:
-            _check_plaintext(node.listening, allowed=options.plaintext)
+            require_plaintext(node.listening, allowed=options.plaintext)
         where = options.metrics
         measured = await _measure(node, options, tls, telemetry)
-    except (_Usage, SettingError):
+    except (SettingError, AddressUnavailable):
         await node.close()
         raise
-    except (socket.gaierror, UnicodeError) as error:
+    except (OSError, UnicodeError) as error:
         await node.close()
-        raise _Usage(f"cannot listen on {where}: {error}; use an address of this machine") from None
-    except OSError as error:
-        await node.close()
-        raise _PortTaken(f"cannot listen on {where}: {error.strerror or error}") from None
+        raise cannot_listen(where, error) from None
     settle_collector()
     node.heed_signals()
     expiry = asyncio.create_task(warn_of_expiry([tls], log))
@@ -220,22 +220,7 @@ def _certificates(options: argparse.Namespace) -> Certificates | None:
     try:
         return Certificates(TlsFiles(options.tls_cert, options.tls_key, options.tls_ca))
     except TlsUnusable as error:
-        raise _Usage(str(error)) from None
-
-
-def _check_plaintext(address: str, *, allowed: bool) -> None:
-    try:
-        check_plaintext(address, allowed=allowed)
-    except ValueError as error:
-        raise _Usage(str(error)) from None
-
-
-class _Usage(Exception):
-    """The arguments are not valid for this machine or its files."""
-
-
-class _PortTaken(Exception):
-    pass
+        raise SettingError(str(error)) from None
 
 
 def _check(parser: argparse.ArgumentParser, options: argparse.Namespace) -> None:
@@ -279,9 +264,9 @@ def main() -> int:
         else:
             prepare(log, fronts=1)
             uvloop.run(_run(options))
-    except (_Usage, SettingError) as error:
+    except SettingError as error:
         return _fail(EXIT_USAGE, error)
-    except _PortTaken as error:
+    except AddressUnavailable as error:
         return _fail(EXIT_PORT, error)
     except FormationError as error:
         return _fail(EXIT_USAGE if options.command == "form" else EXIT_DATA, error)

@@ -228,6 +228,7 @@ def test_fatal_errors_are_logged(
         env={**os.environ, **service.environment}, capture_output=True, text=True, timeout=60, check=False,
     )  # fmt: skip
     first, *_, last = map(json.loads, done.stderr.splitlines())
-    assert (first["event"], last["event"], done.returncode) == ("the server starts", "the server ends", 78)
+    code = 69 if told == "cannot listen" else 78
+    assert (first["event"], last["event"], done.returncode) == ("the server starts", "the server ends", code)
     assert told in last["why"]
     assert not path.exists()

@@ -17,12 +17,13 @@ from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapProp
 
 from holdfast.core.trace import TraceContext
 from holdfast.otel import context_of, end_span
-from holdfast.protocol.addresses import check_plaintext, split_address
+from holdfast.protocol.addresses import split_address
 from holdfast.protocol.frames import Reason
 from holdfast.protocol.keys import split_key
 from holdfast.protocol.tls import Certificates, TlsFiles, TlsUnusable, watch_certificates
 from holdfast.servers.expiry import Source, warn_of_expiry
 from holdfast.servers.settings import SettingError
+from holdfast.servers.startup import cannot_listen, require_plaintext
 from holdfast.servers.telemetry import TraceBudget
 from holdfast.servers.telemetry.metrics import Instruments, Observed
 from holdfast.servers.telemetry.metrics_server import MetricsServer
@@ -205,8 +206,8 @@ class AgentTelemetry:
             return
         try:
             await self._port.listen(*split_address(self._address, port_min=0))
-        except OSError as error:
-            raise SettingError(f"--metrics: cannot listen on {self._address}: {error.strerror or error}") from None
+        except (OSError, UnicodeError) as error:
+            raise cannot_listen(self._address, error) from None
         log.info("the agent serves metrics", extra={"address": self._port.address})
 
     def check(self, values: Mapping[str, Any]) -> None:
@@ -240,7 +241,7 @@ def _guard(values: Mapping[str, Any]) -> Certificates | None:
     try:
         if all(files):
             return Certificates(TlsFiles(*files))
-        check_plaintext(values["metrics"], allowed=values["plaintext"])
+        require_plaintext(values["metrics"], allowed=values["plaintext"])
     except (TlsUnusable, ValueError) as error:
         raise SettingError(f"--metrics: {error}") from None
     return None

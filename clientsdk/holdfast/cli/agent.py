@@ -33,6 +33,7 @@ from holdfast.servers.settings import (
     configure,
     settings_of,
 )
+from holdfast.servers.startup import AddressUnavailable
 
 from .exits import Exit, Stop, exit_of
 from .output import Json, print_json, print_rows
@@ -186,10 +187,10 @@ async def _serve(
         telemetry = _telemetry(server, values, listening.path)
         if telemetry is not None:
             await telemetry.listen()
-    except SettingError as error:
+    except (SettingError, AddressUnavailable) as error:
         if saved is None:
             listening.remove()
-            raise Stop(Exit.CONFIG, str(error)) from None
+            raise Stop(Exit.CONFIG if isinstance(error, SettingError) else Exit.UNAVAILABLE, str(error)) from None
         # Keep running, because exiting would lose the clients' locks.
         log.error("cannot start telemetry", extra={"why": str(error)})
     signal.pthread_sigmask(signal.SIG_UNBLOCK, SIGNALS)
@@ -202,7 +203,7 @@ async def _serve(
         while await _next_signal(signals, server, listening) == signal.SIGHUP:
             try:
                 _check_certificates(configured().values, telemetry)
-            except (Stop, InvalidArgument, SettingError) as error:
+            except (Stop, InvalidArgument, SettingError, AddressUnavailable) as error:
                 log.error("not reloaded: %s", error)
             else:
                 await reload(server, listening, signals.empty, telemetry.flush if telemetry is not None else None)

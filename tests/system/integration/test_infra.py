@@ -17,28 +17,13 @@ import httpx
 import pytest
 import yaml
 
+from tests.support import kubectl
 from tests.support.polling import wait_until
 from tests.support.ports import free_ports
 
 from .running import HOLDFAST, Deployment, holdfast
 
 INFRA = Path(__file__).parents[3] / "infra"
-KUBECTL = f"""#!{sys.executable}
-import subprocess, sys
-from pathlib import Path
-
-root, (_, namespace, verb, *words) = Path(__file__).parent, sys.argv[1:]
-if verb == "exec":
-    (root / words[1]).mkdir()
-    subprocess.run([*words[5:-1], words[-1].replace("/data", str(root / words[1]))], check=True)
-elif verb == "create":
-    name = root / next(word for word in words if word.startswith("holdfast-"))
-    name.mkdir()
-    for word in words:
-        if word.startswith("--from-file="):
-            key, _, file = word.removeprefix("--from-file=").rpartition("=")
-            (name / (key or Path(file).name)).write_bytes(Path(file).read_bytes())
-"""
 
 
 @pytest.fixture
@@ -150,7 +135,7 @@ def test_kubernetes_pod_commands_start_working_cluster(
     ports = {f"holdfast-node-{number}": str(port) for number, port in enumerate(node_ports)}
     for pod, port in ports.items():
         (tmp_path / f"{pod}.port").write_text(port)
-    (tmp_path / "kubectl").write_text(KUBECTL)
+    kubectl.install(tmp_path)
     for script in ("form.sh", "certify.sh"):
         text = (base.parent / script).read_text()
         (tmp_path / script).write_text(
@@ -179,10 +164,17 @@ def test_kubernetes_pod_commands_start_working_cluster(
                 monkeypatch.setenv(variable["name"], value.replace("$(POD)", pod).replace("/tls", str(tmp_path / tls)))
         return [word.replace("/etc/holdfast/holdfast.toml", str(settings)) for word in container["args"]]
 
-    for pod, port in ports.items():
+    def probe() -> subprocess.CompletedProcess[str]:
+        words = [sys.executable, base / "ready.py", tmp_path / "holdfast-node-2.toml"]
+        return subprocess.run(words, capture_output=True, text=True, check=False)
+
+    for pod, port in reversed(ports.items()):
         metrics = node_metrics if pod == "holdfast-node-2" else 0
         listen = {"0.0.0.0:7001": f"127.0.0.1:{port}", "0.0.0.0:7002": f"127.0.0.1:{metrics}"}
         deployment.run(pod, *command("nodes.yaml", "StatefulSet", pod, "holdfast-node-tls", listen))
+        if metrics:
+            assert "no leader is known" in probe().stderr
+    wait_until(lambda: probe().returncode == 0, "the node to be ready")
     listen = {"0.0.0.0:8420": "127.0.0.1:0"}
     router = deployment.run("router", *command("routers.yaml", "Deployment", "router", "holdfast-router-tls", listen))
     key = (tmp_path / "holdfast-keys" / "api_key").read_text()
@@ -198,6 +190,9 @@ def test_kubernetes_pod_commands_start_working_cluster(
     monkeypatch.setenv("HOLDFAST_CA", str(tmp_path / "holdfast-authority" / "authority.pem"))
     with_lock(f"holdfasts://{router}", key)
     assert "holdfast_group_leading" in scraped_as_the_monitor_says(tmp_path, node_metrics)
+    for pod in ("holdfast-node-0", "holdfast-node-1"):
+        deployment.servers[pod].kill()
+    wait_until(lambda: "no leader is known" in probe().stderr, "the node to be unready")
 
 
 def scraped_as_the_monitor_says(secrets: Path, port: int) -> str:

@@ -32,7 +32,12 @@ class MetricsServer:
     With ``why_unready``, it also serves ``GET /readyz``, which succeeds if that function returns an empty string.
     """
 
-    def __init__(self, instruments: Instruments, tls: Certificates | None, why_unready: Callable[[], Awaitable[str]] | None = None) -> None:
+    def __init__(
+        self,
+        instruments: Instruments,
+        tls: Certificates | None,
+        why_unready: Callable[[], Awaitable[str]] | None = None,
+    ) -> None:
         self._why_unready = why_unready
         self._instruments = instruments
         self._log_throttle = LogThrottle()
@@ -76,7 +81,9 @@ class MetricsServer:
         path = asked[1].split(b"?")[0] if len(asked) == 3 and asked[0] == b"GET" else b""
         if path == b"/readyz" and self._why_unready is not None:
             why = await self._why_unready()
-            return _response("503 Service Unavailable" if why else "200 OK", "text/plain", f"{why or 'ready'}\n".encode())
+            return _response(
+                "503 Service Unavailable" if why else "200 OK", "text/plain", f"{why or 'ready'}\n".encode()
+            )
         if path == b"/metrics":
             accept = b",".join(_ACCEPT.findall(head)).decode("latin-1")
             return _response("200 OK", *await self._instruments.page(accept))
