@@ -69,6 +69,13 @@ class _Resource(Resource):
         return self._known_hash
 
 
+class _PlaintextAdapter(requests.adapters.HTTPAdapter):
+    """Ignores the certificate variables for a URL without TLS. The base class fails if their files are missing."""
+
+    def cert_verify(self, *_: Any, **__: Any) -> None:
+        pass
+
+
 class Otlp:
     """The OTLP exporters of one process.
 
@@ -209,6 +216,7 @@ def _deltas() -> Deltas | None:
 def _connection(kind: str, export_timeout_s: float) -> dict[str, Any]:
     """Return the exporter's options for a signal. The library reads the headers and certificates correctly itself."""
     session = requests.Session()
+    session.mount("http://", _PlaintextAdapter())
     session.hooks["response"].append(partial(_check_response, kind))
     compression = variables.word(("none", "gzip", "deflate"), *variables.of_exporter(kind, "COMPRESSION"))
     return {

@@ -1,0 +1,124 @@
+"""The scripts that form a cluster wait for it, and can be run again after any failure."""
+
+import json
+import os
+import shutil
+import subprocess
+from pathlib import Path
+
+import pytest
+import yaml
+
+from tests.support import kubectl
+
+from .running import HOLDFAST
+
+INFRA = Path(__file__).parents[3] / "infra"
+PODS = [f"holdfast-node-{number}" for number in range(3)]
+
+
+def run(root, *command, **variables):
+    path = os.pathsep.join([str(root), str(Path(HOLDFAST).parent), os.environ["PATH"]])
+    environment = {**os.environ, "PATH": path, **variables}
+    return subprocess.run(command, env=environment, capture_output=True, text=True, timeout=120, check=False)
+
+
+def form(root, directory="kept", fail="", **variables):
+    (root / "fail").write_text(fail)
+    (root / "calls").write_text("")
+    return run(root, INFRA / "kubernetes" / "form.sh", root / directory, **variables)
+
+
+def program(path, script):
+    path.write_text(f"#!/bin/sh\n{script}\n")
+    path.chmod(0o700)
+
+
+@pytest.fixture
+def root(tmp_path):
+    kubectl.install(tmp_path)
+    for name in ("sleep", "sync"):
+        program(tmp_path / name, "")
+    return tmp_path
+
+
+def assert_formed(root):
+    formation = (root / "holdfast-formation" / "formation.json").read_text()
+    assert {(root / pod / "node" / "formation.json").read_text() for pod in PODS} == {formation}
+    identities = [(root / pod / "node" / "identity").read_text() for pod in PODS]
+    assert identities == [node[2] for node in json.loads(formation)["nodes"]]
+    assert (root / "holdfast-keys" / "api_key").read_text().startswith("hf_")
+    assert not list((root / "kept" / "cluster").glob("node-*"))
+
+
+def interrupt_before_the_first_pod(root):
+    """Run the slow steps once, and leave only the local files."""
+    assert "has not started" in form(root, WAIT_SECONDS="0").stderr
+    program(root / "holdfast", "")  # The certificates exist now.
+    for made in root.glob("holdfast-*"):
+        shutil.rmtree(made)
+
+
+@pytest.mark.long
+def test_kubernetes_form_resumes_after_a_failure_before_or_after_a_step_took_effect(root):
+    interrupt_before_the_first_pod(root)
+    shutil.copytree(root / "kept", root / "start")
+    # The first pod's data is copied in call 15, and the other pods repeat those calls.
+    for fault in ("15 before", "15 after"):
+        for made in (*root.glob("holdfast-*"), root / "kept"):
+            shutil.rmtree(made)
+        shutil.copytree(root / "start", root / "kept")
+        assert form(root, fail=fault).returncode != 0, fault
+        again = form(root)
+        assert again.returncode == 0, (fault, again.stderr)
+        assert_formed(root)
+
+
+@pytest.mark.long
+def test_kubernetes_form_never_gives_initial_data_to_a_node_that_lost_its_volume(root):
+    interrupt_before_the_first_pod(root)
+    assert "cannot copy" in form(root, fail="15 after").stderr
+    shutil.rmtree(root / PODS[0] / "node")
+    assert "the volume was lost" in form(root).stderr
+    assert not (root / PODS[0] / "node").exists()
+
+
+@pytest.mark.long
+def test_kubernetes_form_leaves_an_existing_cluster_unchanged(root):
+    assert form(root).returncode == 0
+    (root / "holdfast-keys" / "operator_key").write_text("replaced")
+    assert form(root).returncode == 0
+    authority = (root / "holdfast-authority" / "authority.pem").read_text()
+    assert "belongs to cluster" in form(root, "other").stderr
+    assert (root / "holdfast-authority" / "authority.pem").read_text() == authority
+    assert (root / "holdfast-keys" / "operator_key").read_text() == "replaced"
+    assert_formed(root)
+
+
+@pytest.mark.long
+def test_docker_form_starts_over_after_a_failure_but_keeps_used_data(root):
+    cluster, keys = root / "cluster", root / "keys"
+    command = [INFRA / "docker" / "form.sh", cluster, keys, "--nodes", "127.0.0.1:7001", "--replicas", "1"]
+    assert run(root, *command).returncode != 0, "the directory for the keys is missing"
+    keys.mkdir()
+    assert run(root, *command).returncode == 0
+    assert (keys / "api_key").read_text().startswith("hf_")
+    assert (cluster / "formation.json").read_text() == (cluster / "node-1" / "formation.json").read_text()
+    (cluster / "node-1" / "begun").touch()
+    (cluster / "formation.json").unlink()
+    assert "a node has run" in run(root, *command).stderr
+    assert (cluster / "node-1" / "identity").exists()
+
+
+def test_kubernetes_nodes_need_three_machines_and_agents_have_a_quota():
+    base = INFRA / "kubernetes" / "base"
+    files = (base / "nodes.yaml", base / "agents.yaml")
+    found = {each["kind"]: each["spec"] for file in files for each in yaml.safe_load_all(file.read_text())}
+    nodes = found["StatefulSet"]
+    spread = nodes["template"]["spec"]["topologySpreadConstraints"][0]
+    assert (spread["minDomains"], spread["maxSkew"]) == (nodes["replicas"], 1)
+    assert (spread["topologyKey"], spread["whenUnsatisfiable"]) == ("kubernetes.io/hostname", "DoNotSchedule")
+    assert nodes["volumeClaimTemplates"][0]["spec"]["accessModes"] == ["ReadWriteOnce"]
+    assert (nodes["podManagementPolicy"], found["Service"]["publishNotReadyAddresses"]) == ("Parallel", True)
+    (scope,) = found["ResourceQuota"]["scopeSelector"]["matchExpressions"]
+    assert scope["values"] == [found["DaemonSet"]["template"]["spec"]["priorityClassName"]]
