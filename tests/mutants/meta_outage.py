@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from holdfast.core import channel
+from holdfast.core.batch import Batch
 from holdfast_router import operation_kinds
 from holdfast_router.meta.directory import Directory
 from holdfast_router.sdk.listener import ClientListener
@@ -44,5 +45,10 @@ MUTANTS = (
     Mutant(
         "meta outage: rejected acquires fill the window", Promise.FULL_TIME,
         patch(channel, "NO_NEW_WORK", None), (Selection(("tests/sdk/core/test_no_new_work.py",)),),
+    ),
+    Mutant(
+        "meta outage: a write in flight during a move fills the window", Promise.FULL_TIME,
+        patch(Batch, "void", lambda self, vouched: setattr(self, "voided", [0])),
+        (Selection(("tests/sdk/core/test_no_new_work.py",)),),
     ),
 )  # fmt: skip

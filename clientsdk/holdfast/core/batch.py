@@ -5,8 +5,10 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any, Final, Protocol
 
+from msgspec.structs import replace
+
 from holdfast.protocol.errors import HoldfastError
-from holdfast.protocol.frames import Kind, Options, is_priority
+from holdfast.protocol.frames import Kind, Options, decode_batch, encode, is_priority
 from holdfast.protocol.limits import (
     BATCH_BYTES_MAX,
     CLAIM_BYTES_MAX,
@@ -58,13 +60,13 @@ class Batch:
     """Operations that are sent to a group together, stored as columns of equal length.
 
     A batch is sealed (numbered and encoded) when it is first sent. It does not change while any copy may still be
-    applied, so all copies in flight have the same bytes.
+    applied, so all copies in flight have the same bytes. The only exception is :meth:`void`.
     """
 
     __slots__ = (
         "attempts", "begun_ms", "callers", "client", "deadline_ms", "encoded", "expired", "full", "kinds", "leases",
         "maybe", "names", "options", "resend_ms", "sent_ms", "seqs", "size", "throttled", "tokens", "traces", "ttls",
-        "waits",
+        "voided", "waits",
     )  # fmt: skip
 
     def __init__(self, begun_ms: float, deadline_ms: float) -> None:
@@ -99,6 +101,8 @@ class Batch:
         lost."""
         self.throttled: Refusal | None = None
         """The error with which the last attempt was rejected, if a tenant quota was the cause."""
+        self.voided: Sequence[int] = ()
+        """The positions of the operations that :meth:`void` has replaced."""
 
     def add(
         self,
@@ -144,6 +148,26 @@ class Batch:
             for at, kind in enumerate(self.kinds)
             if is_priority(kind, options.get(at), token=tokens[at], vouched=vouched) and callers[at] is not NOBODY
         ]
+
+    def void(self, vouched: bool) -> None:
+        """Encode a sealed batch again, with an invalid CANCEL in place of each operation that has no priority.
+
+        A group keeps one response for each sequence number. It returns the original response if an earlier copy was
+        applied. Otherwise it returns ``INVALID``, and will never apply an earlier copy.
+        """
+        sent = decode_batch(self.encoded)
+        kinds = bytearray(sent.kinds)
+        self.voided = [
+            at
+            for at, kind in enumerate(kinds)
+            if not is_priority(kind, sent.options.get(at), token=sent.tokens[at], vouched=vouched)
+        ]
+        for at in self.voided:
+            kinds[at], sent.names[at] = Kind.CANCEL, ""
+            sent.leases[at] = sent.tokens[at] = 0
+            sent.options.pop(at, None)
+        self.encoded = encode(replace(sent, kinds=bytes(kinds)))
+        self.traces = {}
 
     def shrink(self) -> list[int]:
         """Drop the operations that no caller waits for, and return the sequence numbers of the rest.

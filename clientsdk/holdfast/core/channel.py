@@ -1,7 +1,7 @@
 """Sends operations to one shard group and delivers the responses.
 
 Operations are collected into a batch while the in-flight window is full. A batch is retried until it gets a response or
-its deadline passes. Every copy of a write batch has the same sequence numbers and bytes, so any hop may safely lose or
+its deadline passes. Every copy of a write batch has the same sequence numbers, so any hop may safely lose or
 duplicate it.
 """
 
@@ -390,6 +390,8 @@ class ReadChannel:
             self._forget(batch)
             if statuses and statuses[0] == _UNREGISTERED:
                 self._unregistered(batch)
+            if batch.voided:
+                self._fail_voided(batch, statuses)
             for at, (caller, kind, status, token, deadline, seq) in enumerate(
                 zip(batch.callers, batch.kinds, statuses, answers.tokens, answers.deadlines, batch.seqs, strict=True)
             ):
@@ -402,6 +404,13 @@ class ReadChannel:
         # Flush last, so that operations which the callers have just issued are sent together with the queued ones.
         if self.queue or self.urgent or self.resend:
             self._runtime.flush_soon()
+
+    def _fail_voided(self, batch: Batch, statuses: bytes) -> None:
+        """Reject the voided operations of which the group had applied no earlier copy."""
+        for at in batch.voided:
+            if statuses[at] == Status.INVALID:
+                caller, batch.callers[at] = batch.callers[at], NOBODY
+                caller.failed(batch.kinds[at], NO_NEW_WORK.error())
 
     def _again(self, batch: Batch, at: int) -> None:
         """Queue a read again, with its original deadline, because its result did not fit into the response."""
@@ -449,10 +458,13 @@ class ReadChannel:
             if batch.idle and not batch.maybe:
                 self._abandon(batch, self.deadline_error(batch))
                 return
-            if refusal == NO_NEW_WORK and (batch.idle or (self._is_crowded() and not batch.maybe)):
+            if refusal == NO_NEW_WORK and not batch.voided and (batch.idle or batch.expired or self._is_crowded()):
                 # The batch would hold back the watermark, and with it the keepalives, until the meta group returns.
-                # If it is idle and may have been applied, its acquires have been cancelled.
-                self._abandon(batch, refusal.error())
+                if batch.maybe:
+                    batch.void(self._runtime.vouched)
+                    self._send_at(batch, self._runtime.clock())
+                else:
+                    self._abandon(batch, refusal.error())
                 return
         pause_ms = min(RETRY_MS * 2 ** min(batch.attempts, 10), RETRY_MS_MAX)
         pause_ms = refusal.retry_after_ms + pause_ms * self._runtime.rng.random()
