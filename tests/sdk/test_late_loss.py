@@ -16,6 +16,10 @@ KINDS = {
     "in a session": lambda client: client.session(ttl=60).lock(SECOND),
     "first of a set": lambda client: client.lock_all([SECOND, FIRST], ttl=60),
     "other of a set": lambda client: client.lock_all([SECOND, name_in(2) + "x", FIRST], ttl=60),
+    "once": lambda client: client.once(SECOND, every=3600, ttl=60),
+    "once with retries": lambda client: client.once(SECOND, every=3600, ttl=60, retry=True),
+    "claim": lambda client: client.claim_any([SECOND], ttl=60),
+    "election": lambda client: client.election(SECOND, ttl=60).campaign(),
 }
 
 

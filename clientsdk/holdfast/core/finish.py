@@ -5,6 +5,8 @@ For a claimed item, this withdraws the item's offer. For a scheduled run, it mar
 
 from __future__ import annotations
 
+from collections.abc import Callable
+from functools import partial
 from math import ceil
 from typing import Any, NamedTuple
 
@@ -13,6 +15,7 @@ from holdfast.protocol.frames import Kind, MarkKind, Reason, Status
 from holdfast.protocol.levels import HARDENED
 from holdfast.protocol.limits import MARK_TTL_MS_MAX
 
+from .late_loss import TAKEN, LossQuery
 from .lease import DRIFT, ELSEWHERE_MS, ROUNDING_MS
 from .lock import Hold
 from .refusals import refusal
@@ -54,6 +57,7 @@ class Finish:
     ) -> None:
         self._core, self._name, self._token = hold.core, hold.name, hold.token
         self._until_ms = hold.until_ms
+        self._lease = hold.lease
         self._record = record
         self._waiter = waiter
         self._trace = trace
@@ -100,10 +104,18 @@ class Finish:
             self._report()
         else:
             self._is_answered, self._error = True, self._error_of(kind, status, detail)
-            if kind == Kind.FINISH and status in (Status.OK, Status.NOT_HELD):
-                self._report()
+            is_released = kind == Kind.FINISH and status in (Status.OK, Status.NOT_HELD)
+            then = self._report if is_released else self._send_again
+            if status == Status.NOT_HELD and self._lease is not None:
+                explained = partial(self._explained, then)
+                LossQuery(self._lease.group, self._name, self._lease.number, self._token, explained)
             else:
-                self._send_again()
+                then()
+
+    def _explained(self, then: Callable[[], None], reason: Reason, text: str) -> None:
+        if reason in TAKEN:
+            self._error = unrecorded(self._name, self._token, reason)
+        then()
 
     def _error_of(self, kind: int, status: int, detail: Any) -> HoldfastError | None:
         # CHANGED: the name was offered again after the grant. BUSY: the window has been recorded already.

@@ -203,7 +203,11 @@ class RecipeSteps(BaseLock[Any]):
             start(None)
         else:
             waiter = reporter.call("release", self._hold.name, waiter, start)
-        await waiter
+        try:
+            await waiter
+        except LockLost as loss:
+            self._note_late_loss(loss)
+            raise
 
     async def _check_may_finish(self) -> None:
         """Check that the lock is still held. If it is not, release what remains of it and raise an error."""
