@@ -157,8 +157,10 @@ def main() -> int:
     parser.add_argument("--fault", choices=FAULTS, default="kill", help="SIGKILL or SIGSTOP (default: kill)")
     parser.add_argument("--locks", type=int, default=1000, help="number of locks that are lost (default: 1000)")
     parser.add_argument("--seconds", type=float, default=20.0, help="duration before and after the loss (default: 20)")
-    parser.add_argument("--rate", type=int, default=200, help="cycles per second in the other groups (default: 200)")
+    parser.add_argument("--rate", type=int, help="cycles per second in the other groups (default: 200, or 50 for gRPC)")
     options = parser.parse_args()
+    if options.rate is None:
+        options.rate = 50 if options.through == "grpc" else 200  # A gRPC call costs several times as much CPU.
     if not 0 < options.rate <= 500:
         parser.error(f"--rate must be between 1 and 500, got {options.rate}")
     if not 0 < options.seconds <= 600:

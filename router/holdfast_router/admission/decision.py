@@ -14,7 +14,7 @@ from holdfast.protocol.errors import Throttled
 
 RATE = "rate"
 IN_FLIGHT = "in_flight"
-_WHAT = {RATE: "operations per second", IN_FLIGHT: "operations in flight"}
+_WHAT = {RATE: "operations per second", IN_FLIGHT: "operations in flight to one group"}
 
 
 @dataclass(frozen=True, slots=True)

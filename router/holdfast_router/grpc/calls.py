@@ -15,6 +15,7 @@ import grpc
 from google.protobuf.descriptor import MethodDescriptor, ServiceDescriptor
 from google.protobuf.message import DecodeError, Message
 from google.protobuf.message_factory import GetMessageClass
+from msgspec.structs import replace
 
 from holdfast.errors import BadMessage, HoldfastError, InvalidArgument, Overloaded, Unauthenticated
 from holdfast.protocol.limits import BUSY_RETRY_MS
@@ -241,7 +242,8 @@ class Calls:
 
     def _caller(self, context: Context) -> Caller:
         """Authenticate the call. Raises :class:`Unauthenticated` or :class:`Forbidden`."""
-        return self._operations.caller(_key_of(context), address_of(context.peer()))
+        peer = context.peer()
+        return replace(self._operations.caller(_key_of(context), address_of(peer)), connection=peer)
 
     async def _message_of_refused(self, context: Context) -> Any:
         """Wait briefly for the first message of a rejected call, and return it or None.

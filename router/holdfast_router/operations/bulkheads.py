@@ -30,9 +30,11 @@ STALLED_CALLS_MAX: Final = 2048
 DOWN_CALLS_MAX: Final = 256
 """The number of a tenant's requests that may wait for a group that is stalled, and for one that is down.
 
-A waiting request occupies one of the tenant's call slots, and a stream of its gRPC connection. Further requests are
-rejected at once, so that these remain available for the other groups.
+A waiting request occupies one of the tenant's call slots. Further requests are rejected at once, so that slots remain
+available for the other groups.
 """
+STALLED_STREAMS_MAX: Final = 900
+"""The number of a gRPC connection's 1,000 streams that may wait for stalled groups."""
 _SPANNING: Final = FIRST_SPARE_LANE
 """The lane of batches that span groups. The lanes after it are for other requests without a group, by kind."""
 
@@ -53,8 +55,9 @@ class Bulkheads:
         self._signer = signer
         self._admission = admission
         self._budgets = budgets
-        self._waiting: Counter[tuple[int, int]] = Counter()
-        """The number of unfinished requests that arrived while their group was stalled, by tenant and group."""
+        self._waiting: Counter[tuple[int, int | str]] = Counter()
+        """The number of unfinished requests that arrived while their group was stalled, by tenant and group, and by
+        tenant and gRPC connection."""
 
     def admitted(self, caller: Caller, asked: Struct, carry_out: Callable[[], Awaitable[T]]) -> Awaitable[T]:
         """Admit the request and run ``carry_out``. The result raises ``Throttled``, ``Overloaded`` or ``Unavailable``
@@ -98,10 +101,15 @@ class Bulkheads:
         spans: bool,
     ) -> T:
         """Run a request that needs a stalled group. ``spans`` is true if it also has operations for other groups."""
-        tenant, group = key = caller.tenant, dispatch.group
-        if self._waiting[key] >= (DOWN_CALLS_MAX if dispatch.is_down else STALLED_CALLS_MAX):
+        tenant, group = caller.tenant, dispatch.group
+        limits: dict[tuple[int, int | str], int] = {
+            (tenant, group): DOWN_CALLS_MAX if dispatch.is_down else STALLED_CALLS_MAX
+        }
+        if caller.connection:
+            limits[tenant, caller.connection] = STALLED_STREAMS_MAX
+        if any(self._waiting[key] >= limit for key, limit in limits.items()):
             raise dispatch.turn_away(len(_operations_of(asked))).error()
-        self._waiting[key] += 1
+        self._waiting.update(limits.keys())
         try:
             if not spans and self._admission.admit_unpaid(tenant, asked, group):
                 return await self._admission.unpaid(tenant, asked, carry_out, group)
@@ -109,9 +117,10 @@ class Bulkheads:
                 raise dispatch.turn_away(len(_operations_of(asked))).error()
             return await self._paid(caller, asked, carry_out, group)
         finally:
-            self._waiting[key] -= 1
-            if not self._waiting[key]:
-                del self._waiting[key]
+            for key in limits:
+                self._waiting[key] -= 1
+                if not self._waiting[key]:
+                    del self._waiting[key]
 
     def _lane_of(self, tenant: int, operation: Struct) -> int:
         if isinstance(operation, Watch):

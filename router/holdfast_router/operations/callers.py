@@ -27,6 +27,8 @@ class Caller(Struct, frozen=True):
     untold: list[Callable[[], object]] = field(default_factory=list)
     """The callbacks that undo grants if the response does not reach the caller. Copies of a ``Caller`` share this
     list."""
+    connection: str = ""
+    """The peer's address and port, if the caller's connection has a limited number of streams."""
 
     @property
     def tenant(self) -> int:

@@ -1,0 +1,38 @@
+"""Tests that calls for stalled groups leave some of a gRPC connection's streams free."""
+
+from __future__ import annotations
+
+import asyncio
+from unittest.mock import Mock
+
+import pytest
+
+from holdfast.errors import Unavailable
+from holdfast.protocol.errors import Code
+from holdfast.protocol.limits import SLOTS
+from holdfast.protocol.messages import Refusal
+from holdfast.protocol.tenants import KeyRole, Principal
+from holdfast_router.grpc.server import STREAMS_PER_CONNECTION_MAX
+from holdfast_router.operations.bulkheads import STALLED_STREAMS_MAX, Bulkheads
+from holdfast_router.operations.callers import Caller
+from holdfast_router.operations.requests import Get
+
+
+async def test_calls_for_stalled_group_are_limited_for_each_connection():
+    dispatch = Mock(group=1, is_stalled=True, is_down=False, turn_away=lambda _: Refusal(Code.UNAVAILABLE, "stalled"))
+    table = Mock(groups=b"\x01\x00" * SLOTS)
+    admission = Mock(unpaid=lambda tenant, asked, carry_out, lane: carry_out())
+    bulkheads = Bulkheads(Mock(of_locks={1: dispatch}), lambda: table, Mock(), admission, Mock())
+    recovered = asyncio.Event()
+
+    def call(connection):
+        caller = Caller(Principal(1, "key", KeyRole.LOCKS, ""), 0.0, connection=connection)
+        return asyncio.ensure_future(bulkheads.admitted(caller, Get(name="a"), recovered.wait))
+
+    assert STALLED_STREAMS_MAX < STREAMS_PER_CONNECTION_MAX
+    waiting = [*(call("first") for _ in range(STALLED_STREAMS_MAX)), call("second")]
+    with pytest.raises(Unavailable):
+        await asyncio.wait_for(call("first"), 20)
+    recovered.set()
+    assert all(await asyncio.gather(*waiting))
+    assert await call("first")
