@@ -13,6 +13,7 @@ holdfast_lock() ( # a subshell: options, variables and traps are its own
   set +aeufC
   _hf_options=$1
   shift
+  _hf_separators=$(printenv IFS && echo .) # The dot protects a final line break.
   unset IFS
   _hf_name=$1 _hf_wait=0 _hf_ttl=30000 # All times are in milliseconds.
   [ $# -eq 0 ] || shift
@@ -24,6 +25,7 @@ holdfast_lock() ( # a subshell: options, variables and traps are its own
     esac
     _holdfast_clean "$_hf_value"
     case $_hf_value in
+      *hf_*) _holdfast_refuse "$_hf_option must be a whole number of seconds, got an API key" ;;
       '' | *[!0-9]*) _holdfast_refuse "$_hf_option must be a whole number of seconds, got '$_hf_value'" ;;
     esac
     _hf_value=${_hf_value#"${_hf_value%%[!0]*}"} # A leading zero would make it octal.
@@ -39,6 +41,7 @@ holdfast_lock() ( # a subshell: options, variables and traps are its own
   [ "$(printf %s "$_hf_name" | tr -d '\001-\037')" = "$_hf_name" ] ||
     _holdfast_refuse 'NAME must not contain control characters, such as a line break'
   if printenv SHELLOPTS >/dev/null; then set -- env "SHELLOPTS=$_hf_options" "$@"; fi # "set" has changed it in bash.
+  if [ "$_hf_separators" ]; then set -- env "IFS=${_hf_separators%??}" "$@"; fi
   _holdfast_settings
   _hf_directory=$(mktemp -d) || exit 69
   mkfifo "$_hf_directory/messages" "$_hf_directory/response" "$_hf_directory/lifeline" || exit 69

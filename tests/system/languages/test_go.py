@@ -40,6 +40,12 @@ func main() {
 """
 
 
+def test_ttl_without_a_unit_is_refused(cluster, tmp_path):
+    program = PROGRAM.replace("2 * time.Minute", "time.Duration(30)").replace("panic(err)", "fmt.Println(err); return")
+    with Program([build_go(program, tmp_path)], cluster) as running:
+        assert running.said() == "holdfast: TTL must be a duration such as 30 * time.Second, got 30ns"
+
+
 def test_requests_go_through_the_transport_that_the_program_has_wrapped(cluster, tmp_path):
     with Program([build_go(PROGRAM, tmp_path)], cluster) as running:
         assert [running.said(), running.said()] == ["/v1/hold", "/v1/release"]

@@ -62,3 +62,15 @@ try {{
     with Program(["node", "--input-type=module", "-e", program], cluster) as running:
         assert [running.said(), running.said()] == ["built", "an option must be ttlMs, waitMs or patienceMs, got ttl"]
         assert running.said() == "an option must be url or key, got apiKey"
+
+
+def test_ttl_may_be_a_fraction_or_a_numeric_string_but_not_other_text(cluster):
+    program = f"""
+import {{ Holdfast }} from '{CLIENT}'
+
+for (const ttlMs of [100_000 / 3, '30000', '30s']) {{
+  console.log(await new Holdfast().withLock('numbers', {{ ttlMs }}, () => 'held').catch((error) => error.message))
+}}
+"""
+    with Program(["node", "--input-type=module", "-e", program], cluster) as running:
+        assert [running.said() for _ in range(3)] == ["held", "held", "ttlMs must be a number of milliseconds, got 30s"]

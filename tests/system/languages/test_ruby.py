@@ -96,3 +96,18 @@ sleep 60
             await_free(cluster, "daemon")
         finally:
             os.kill(daemon, signal.SIGKILL)
+
+
+def test_seconds_given_as_a_string_are_refused_and_inspect_hides_the_key(cluster):
+    program = """
+[{ ttl: '30' }, { wait: '5' }].each do |options|
+  Holdfast.new.hold('numbers', **options) { puts 'held' }
+rescue ArgumentError => e
+  puts e.message
+end
+p Holdfast.new
+"""
+    with Program([*RUBY, program], cluster) as running:
+        assert running.said() == 'ttl must be a number of seconds, got "30"'
+        assert running.said() == 'wait must be a number of seconds, got "5"'
+        assert running.said() == f"#<Holdfast {cluster.http_url}>"

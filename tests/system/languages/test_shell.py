@@ -207,7 +207,7 @@ def run(cluster, shell, script, **variables):
     [("sh", "set -a"), ("bash", "my-step() { :; }; export -f my-step; set -eu; export SHELLOPTS; declare -i key=1")],
 )
 def test_job_gets_exactly_the_environment_of_the_caller(cluster, shell, setup):
-    script = f"{setup}; readonly name=a directory=b; env -0; printf '\\1'; holdfast_lock exact -- env -0"
+    script = f"{setup}; export IFS=:; readonly name=a directory=b; env -0; printf '\\1'; holdfast_lock exact -- env -0"
     done = run(cluster, shell, script, end="line\n", HOLDFAST_HTTP_URL=f"{cluster.http_url}/", **{"app.mode": "1"})
     before, after = (set(part.split("\0")) for part in done.stdout.split("\1"))
     changed = {each.partition("=")[0].partition("_JOB_")[0] for each in before ^ after}
@@ -231,6 +231,7 @@ def test_seconds_are_decimal(cluster, tmp_path, option, ttl_ms):
     [
         ("a --ttl 1.5", 64, "--ttl must be a whole number of seconds, got '1.5'"),
         ("a --wait 5m", 64, "--wait must be a whole number of seconds, got '5m'"),
+        ('a --ttl "$HOLDFAST_API_KEY"', 64, "got an API key"),
         ("'a\n'", 64, "control characters"),
         (r"'C:\new\cache' --ttl 99999999999", 69, r"holdfast: C:\new\cache: {"),
     ],
