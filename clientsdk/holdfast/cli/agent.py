@@ -24,7 +24,7 @@ from holdfast.protocol.agent import decode_lock_refusal
 from holdfast.protocol.frames import UNREADABLE
 from holdfast.protocol.messages import Msg
 from holdfast.protocol.stream import Splitter, open_socket, pack
-from holdfast.protocol.tls import Trust
+from holdfast.protocol.tls import TlsUnusable, Trust
 from holdfast.servers.settings import (
     CONFIG_HELP,
     SHOW_HELP,
@@ -89,6 +89,7 @@ def run(
     """Run the agent, a lock client shared by all processes on this machine, until SIGTERM or SIGINT."""
     if context.invoked_subcommand is not None:
         return
+    # An empty option counts as unset, like an empty variable, because unit files pass variables that may be unset.
     given = {name: "true" if value is True else value or None for name, value in context.params.items()}
     configuration = _configured(given)
     if show_config:
@@ -202,8 +203,8 @@ async def _serve(
     try:
         while await _next_signal(signals, server, listening) == signal.SIGHUP:
             try:
-                _check_certificates(configured().values, telemetry)
-            except (Stop, InvalidArgument, SettingError, AddressUnavailable) as error:
+                _check_certificates(configured().values, server.trust, telemetry)
+            except (Stop, InvalidArgument, SettingError, AddressUnavailable, TlsUnusable) as error:
                 log.error("not reloaded: %s", error)
             else:
                 await reload(server, listening, signals.empty, telemetry.flush if telemetry is not None else None)
@@ -215,11 +216,12 @@ async def _serve(
     log.info("the agent has ended")
 
 
-def _check_certificates(values: Mapping[str, Any], telemetry: AgentTelemetry | None) -> None:
+def _check_certificates(values: Mapping[str, Any], trust: Trust | None, telemetry: AgentTelemetry | None) -> None:
     """Raise an error if the next run could not load its certificates, so that this run keeps the ones it has."""
     address, authority = _service(values["url"], values["ca"])
-    if address.tls:
-        Trust(authority)
+    wanted = Trust(authority) if address.tls else None
+    if wanted is not None and trust is not None and wanted.in_force().keys() == trust.in_force().keys():
+        trust.refresh(force=True)  # Unlike a first load, this refuses expired CAs in place of valid ones.
     if telemetry is not None:
         telemetry.check(values)
 

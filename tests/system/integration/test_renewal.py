@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import codecs
+import datetime
 import json
 import shutil
 import signal
@@ -55,6 +56,13 @@ def write_ed448(certificate, key):
     pem = serialization.Encoding.PEM
     certificate.write_bytes(new.public_bytes(pem))
     key.write_bytes(secret.private_bytes(pem, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()))
+
+
+def write_expired(certificate):
+    secret, name = ed448.Ed448PrivateKey.generate(), x509.Name.from_rfc4514_string("CN=expired")
+    dates = (datetime.datetime(year, 1, 1, tzinfo=datetime.UTC) for year in (2001, 2002))
+    new = x509.CertificateBuilder(name, name, secret.public_key(), 1, *dates).sign(secret, None)
+    certificate.write_bytes(new.public_bytes(serialization.Encoding.PEM))
 
 
 def test_all_ports_and_the_status_agree_on_the_certificate_in_force(cluster, tmp_path):
@@ -114,6 +122,9 @@ async def test_change_of_ca_loses_no_lock_of_any_client(cluster, tmp_path, monke
             cluster.authority.write_text("")
             agent.process.send_signal(signal.SIGHUP)
             wait_until(lambda: "not reloaded" in agent.said(), "the agent to keep its CA")
+            write_expired(cluster.authority)
+            agent.process.send_signal(signal.SIGHUP)
+            wait_until(lambda: agent.said().count("not reloaded") == 2, "the agent to refuse an expired CA")
             for name in ("authority.pem", "node-1.pem", "node-1-key.pem", "router.pem", "router-key.pem"):
                 shutil.copy(new / name, tls)
             cluster.nodes[1].signal(signal.SIGHUP)
