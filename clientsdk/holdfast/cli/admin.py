@@ -36,10 +36,10 @@ def ask(operation: Callable[[holdfast.admin.Admin], Awaitable[T]], *, as_tenant:
     The client uses the operator key if one is set, and the tenant's key otherwise. ``as_tenant`` reverses that
     preference.
     """
+    found = credentials.find(rules=True)
+    key = found.api_key if as_tenant and found.api_key else found.operator_key or found.api_key
 
     async def call() -> T:
-        found = credentials.find(rules=True)
-        key = found.api_key if as_tenant and found.api_key else found.operator_key or found.api_key
         async with holdfast.admin.connect(found.url, key) as admin:
             try:
                 return await operation(admin)
@@ -51,7 +51,8 @@ def ask(operation: Callable[[holdfast.admin.Admin], Awaitable[T]], *, as_tenant:
                     f"{error}. A tenant's key was used: set HOLDFAST_OPERATOR_KEY to use the operator key",
                 ) from None
 
-    return asyncio.run(call())
+    with credentials.naming_variable(found, key):
+        return asyncio.run(call())
 
 
 def collect(operation: Callable[[holdfast.admin.Admin], AsyncIterator[T]], at_most: int | None = None) -> list[T]:

@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
+from collections.abc import Iterator
 
 import msgspec
 
 from holdfast._transport.discovery import Credentials, clusters_here
 from holdfast._transport.url import Address, key_of_environment, parse_url
-from holdfast.errors import InvalidArgument
+from holdfast.errors import InvalidArgument, Unauthenticated
 from holdfast.protocol.keys import typed_key
 from holdfast.protocol.tls import CA_VARIABLE
 from holdfast.protocol.typed import variable
@@ -69,6 +71,17 @@ def _operator_key(*, needed: bool) -> str:
         if needed:
             raise Stop(Exit.CONFIG, str(error)) from None
         return ""
+
+
+@contextlib.contextmanager
+def naming_variable(found: Credentials, key: str) -> Iterator[None]:
+    """Make a refusal of the operator key name its variable. A router cannot know where a key came from."""
+    try:
+        yield
+    except Unauthenticated as error:
+        if key != found.operator_key:
+            raise
+        raise Stop(Exit.DENIED, str(error).replace("HOLDFAST_API_KEY", "HOLDFAST_OPERATOR_KEY")) from None
 
 
 def address_of(found: Credentials) -> Address:

@@ -53,7 +53,8 @@ def status(
     address, key = credentials.address_of(found), found.operator_key or found.api_key
     confinement.check(address, key)
     fetch = partial(fetch_status, address, key)
-    cluster = fetch()
+    with credentials.naming_variable(found, key):
+        cluster = fetch()
     troubles = [each.text for each in (*find_troubles(cluster), *_behind(cluster, fetch))]
     warnings = [each.text for each in find_warnings(cluster)]
     if as_json:

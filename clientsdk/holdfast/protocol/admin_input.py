@@ -1,7 +1,7 @@
 """Cleans and checks the ids, text and numbers of an administrative request.
 
-The admin client does this before it sends a request, and the router does it for every interface. A mistyped id is
-therefore reported as invalid instead of missing, and a pasted secret reaches neither the Raft log nor the audit log.
+The admin client does this before it sends a request, and the router does it for every interface. The error for a
+mistyped id therefore names the mistake, and a pasted secret reaches neither the Raft log nor the audit log.
 """
 
 from __future__ import annotations
@@ -12,8 +12,17 @@ from typing import Any, Final
 
 import msgspec
 
-from .administration import AdminRequest, BreakLock, CreateKey, CreateTenant, EndSession, SetTenant, UnmarkLock
-from .errors import InvalidArgument
+from .administration import (
+    AdminRequest,
+    BreakLock,
+    CreateKey,
+    CreateTenant,
+    EndSession,
+    ListAudit,
+    SetTenant,
+    UnmarkLock,
+)
+from .errors import InvalidArgument, NotFound
 from .keys import typed_key_id
 from .limits import TOKEN_MAX
 from .redact import has_key, quoted, without_secrets
@@ -28,7 +37,11 @@ _TENANT_ID: Final = re.compile(r"[a-z0-9][a-z0-9-]*")
 
 
 def understood(request: AdminRequest) -> AdminRequest:
-    """Return the request with its ids in their normal form. Raises :class:`InvalidArgument` if a field is invalid."""
+    """Return the request with its ids in their normal form.
+
+    Raises :class:`NotFound` if the id of the tenant or key to act on is malformed, because callers handle that like any
+    other id that does not exist. Raises :class:`InvalidArgument` for other invalid fields, including audit filters.
+    """
     fields = msgspec.structs.asdict(request)
     for name, value in fields.items():
         _check_encodable(name, value)
@@ -42,7 +55,12 @@ def understood(request: AdminRequest) -> AdminRequest:
                 raise InvalidArgument(f"{name} must not contain an API key or a password, because others can read it")
     # An empty value selects the default, if the field has one.
     given = {field.name for field in msgspec.structs.fields(request) if field.required or fields[field.name]}
-    normal = {name: read(fields[name]) for name, read in _READERS.items() if name in given}
+    try:
+        normal = {name: read(fields[name]) for name, read in _READERS.items() if name in given}
+    except InvalidArgument as error:
+        if isinstance(request, ListAudit):
+            raise
+        raise NotFound(str(error)) from None
     if isinstance(request, BreakLock | EndSession | UnmarkLock):
         normal["reason"] = without_secrets(request.reason)
     return msgspec.structs.replace(request, **normal)
@@ -92,6 +110,7 @@ def _word(text: str) -> str:
 
 
 _READERS: Final[dict[str, Callable[[str], str]]] = {
+    "id": cleaned,
     "tenant": _tenant_id,
     "key": typed_key_id,
     "target": _target,

@@ -16,7 +16,7 @@ import holdfast.admin
 import holdfast.sync
 from holdfast.cli import main
 from holdfast.cluster import LocalCluster
-from holdfast.errors import InvalidArgument
+from holdfast.errors import InvalidArgument, NotFound
 from holdfast.protocol.addresses import split_address
 from tests.system.integration import running
 
@@ -58,15 +58,12 @@ def http(service: LocalCluster, target: bytes, body: object = None) -> tuple[int
         (f"tenant set default --weight {HUGE}", "weight must be below"),
         (f"tenant set default --quota rate={HUGE}", "N must be an integer"),
         ("break a --tenant default --token -1", "token must be at least 0"),
-        ("tenant show Default", "did you mean 'default'"),
         ("audit --tenant Default", "did you mean 'default'"),
         ("audit --action tenant.created", "action must be one of"),
         ("audit --key-id worker", "key id must be"),
         ("audit --since 1h --until 2h", "--since must be before --until"),
         ("lock a --wait 1y -- true", "--wait"),
-        (f"key revoke {SECRET}", "key id must be"),
         (f"key create {KEY} --tenant default", "must not contain an API key"),
-        (f"tenant show {KEY}", "tenant id must"),
         (f"status {KEY}", "hf_abcdefghijkl_<hidden>"),
         (f"usage redis://:{SECRET}@host", "<hidden>@host"),
     ],
@@ -75,6 +72,41 @@ def http(service: LocalCluster, target: bytes, body: object = None) -> tuple[int
 def test_invalid_value_is_a_usage_error_that_names_its_cause(run: Run, command: str, cause: str) -> None:
     done = run(*command.split())
     assert (done.returncode, cause in done.stderr, SECRET in done.stderr) == (64, True, False), done.stderr
+
+
+@pytest.mark.parametrize(
+    ("command", "cause"),
+    [
+        ("tenant show Default", "did you mean 'default'"),
+        (f"tenant show {KEY}", "tenant id must"),
+        (f"key revoke {SECRET}", "key id must be"),
+    ],
+)
+def test_malformed_id_has_the_exit_code_of_a_missing_one_and_names_its_cause(
+    run: Run, command: str, cause: str
+) -> None:
+    done = run(*command.split())
+    assert (done.returncode, cause in done.stderr, SECRET in done.stderr) == (1, True, False), done.stderr
+
+
+async def test_malformed_id_is_not_found_by_the_admin_client_and_over_http(service: LocalCluster) -> None:
+    async with holdfast.admin.connect(service.url, service.operator_key) as admin:
+        for call in (admin.tenant("No_Such"), admin.revoke_key(""), admin.rotate_key("no-such-key")):
+            with pytest.raises(NotFound, match="id must"):
+                await call
+    status, text = http(service, b"POST /v1/admin", {"type": "tenant.show", "tenant": "No_Such"})
+    assert (status, "id must" in text) == (404, True), text
+
+
+def test_new_tenant_id_and_time_zone_are_cleaned(run: Run) -> None:
+    assert "created tenant pasted;" in run("tenant", "create", '"pasted"\r').stderr
+    assert run("lock", "zoned", "--once-per", "1d", "--timezone", '"UTC"\r', "--", "true").returncode == 0
+
+
+def test_empty_option_of_the_agent_counts_as_unset(run: Run) -> None:
+    assert (
+        run("agent", "--show-config", "--listen", "", "--ca", "").stdout == run("agent", "--show-config").stdout != ""
+    )
 
 
 def test_whole_key_is_revoked_and_found_by_typed_audit_filters(run: Run) -> None:
@@ -116,11 +148,14 @@ def test_operator_key_is_cleaned_or_blamed_by_name(
     monkeypatch.setenv("HOLDFAST_OPERATOR_KEY", SECRET)
     assert "HOLDFAST_OPERATOR_KEY is not an API key" in run("status").stderr
     assert run("get", "a").returncode == 0
+    monkeypatch.setenv("HOLDFAST_OPERATOR_KEY", KEY)
+    for done in (run("status"), run("tenant", "list")):
+        assert (done.returncode, "set HOLDFAST_OPERATOR_KEY" in done.stderr) == (77, True), done.stderr
 
 
 async def test_admin_client_rejects_invalid_arguments(service: LocalCluster) -> None:
     async with holdfast.admin.connect(service.url, service.api_key, timeout=timedelta(seconds=30)) as admin:
-        for call in (admin.tenant(7), admin.revoke_key(""), admin.create_key(role="x"), admin.history("a", limit=1.5)):
+        for call in (admin.tenant(7), admin.create_key(role="x"), admin.history("a", limit=1.5)):
             with pytest.raises(InvalidArgument):
                 await call
     with pytest.raises(InvalidArgument, match="timeout"):

@@ -15,6 +15,8 @@ from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
 
 from holdfast._util.arguments import Seconds, every_ms_of
 from holdfast.errors import InvalidArgument
+from holdfast.protocol.redact import quoted
+from holdfast.protocol.typed import cleaned
 
 EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 DAY_MS: Final = 86_400_000
@@ -108,10 +110,10 @@ def _ms_of(value: Seconds, name: str, most_ms: int, allowed: str) -> int:
 def _zone_of(timezone: str | tzinfo | None) -> tzinfo | None:
     if timezone is None or isinstance(timezone, tzinfo):
         return timezone
-    expected = f"timezone must be a name such as 'Europe/Berlin' or a datetime.tzinfo, got {timezone!r:.60}"
+    expected = f"timezone must be a name such as 'Europe/Berlin' or a datetime.tzinfo, got {quoted(timezone):.60}"
     if not isinstance(timezone, str):
         raise InvalidArgument(expected)
     try:
-        return ZoneInfo(timezone)
+        return ZoneInfo(cleaned(timezone))
     except (ZoneInfoNotFoundError, ValueError, OSError):
         raise InvalidArgument(f"{expected}. If the name is right, install the package tzdata") from None
