@@ -371,6 +371,8 @@ class OwnLock(HeldLock):
         if hold.state is not HELD or not hold.is_delegated or hold.is_recalled:
             return False
         if reply is not None:
+            if hold.may_be_taken:
+                return False  # Only the response to a release shows whether the process has lost the lock.
             # Respond first, so that any release to the service shares a batch with the process's next request.
             reply.done_here()
         self.upstream.idle.add(hold)

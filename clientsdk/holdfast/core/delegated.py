@@ -102,6 +102,11 @@ class DelegatedHold(Hold):
         """Whether the next user may have the lock without a request to the group."""
         return self.grants_until_ms > self.core.clock()
 
+    @property
+    def may_be_taken(self) -> bool:
+        """Whether the last confirmation is so old that another client may have stolen or broken the lock since."""
+        return self.lease is None or valid_until(self.lease.confirmed_ms, SETTLE_MS_MAX) <= self.core.clock()
+
     def grant_next(self) -> int:
         """Pass the lock to its next user, and return that user's token. Check :attr:`has_next` first."""
         assert self.token < self.last_token, "the range has no more tokens"
