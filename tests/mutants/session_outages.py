@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from holdfast_router.operations import sessions
 from holdfast_router.operations.session_parts import Parts, Survey
 
 from .mutant import Mutant, Promise, Selection, patch
@@ -10,7 +9,13 @@ from .mutant import Mutant, Promise, Selection, patch
 _OUTAGES = (Selection(("tests/router/operations/test_session_outages.py",)),)
 
 
-async def _announces_nothing(self: Parts, group: object) -> None: ...
+async def _announces_nothing(self: Parts, group: object) -> bool:
+    return False
+
+
+def _trusts_the_notes(self: Survey, group: int, known: dict[int, int] | None) -> bool:
+    note = self.note(group)
+    return note.holds or (known is not None and known.get(group, 0) != note.change)
 
 
 async def _opens_unchecked(self: Parts, group: int) -> Survey:
@@ -35,8 +40,8 @@ MUTANTS = (
         patch(Survey, "may_hold", lambda self, group, known: True), _OUTAGES,
     ),
     Mutant(
-        "a keepalive without a group leaves no margin for a grant in transit", Promise.ONE_HOLDER,
-        patch(sessions, "TRANSIT_PART", 1 << 30), _OUTAGES,
+        "an empty part vouches for the home part", Promise.ONE_HOLDER,
+        patch(Survey, "may_hold", _trusts_the_notes), _OUTAGES,
     ),
     Mutant(
         "a part that expired with its locks is opened again", Promise.TOLD,

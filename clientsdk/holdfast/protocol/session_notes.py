@@ -43,6 +43,8 @@ class PartView(Struct, array_like=True, frozen=True):
     incarnation: bytes
     metadata: bytes
     notes: bytes
+    is_announced: bool
+    """Whether the part holds locks, and another part has noted that since the part was last empty."""
 
 
 def pack_notes(notes: Mapping[int, Note]) -> bytes:

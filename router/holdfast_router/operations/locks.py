@@ -59,6 +59,9 @@ DRIFT_PART_MAX: Final = 0.05
 If more would be deducted, the lease is extended before the grant is returned. Otherwise a short lease could already be
 expired when it reaches the caller.
 """
+ANNOUNCEMENTS_MAX: Final = 3
+"""A part does not count as announced if it changed during the announcement. That is safe, but the part then cannot
+vouch for the home part, so the router tries again."""
 HANG_UP_MS: Final = 20
 """The time that a release waits for a ``/v1/hold`` caller on this router to disconnect. It is short because some
 clients release their own lock by LockID and disconnect only after they receive the response."""
@@ -290,10 +293,13 @@ async def _hand_over(parts: Parts, hold: Hold) -> float:
     """Move the hold to a session, and return the session's lease deadline in the lock's shard group."""
     move = partial(ask, parts.core, Kind.RENEW, hold.name, hold.token, Options(session=parts.key.reference))
     answer = await move()
-    is_announced = answer.detail is True
-    if answer.status == Status.OK and parts.key.has_notes and not is_announced:
-        await parts.announce(hold.group)
+    for _ in range(ANNOUNCEMENTS_MAX if parts.key.has_notes else 0):
+        if answer.status != Status.OK or answer.detail is True:
+            break
+        is_noted = await parts.announce(hold.group)
         answer = await move()  # This confirms that the part that was extended still has the hold.
+        if not is_noted or parts.key.home_group in (0, hold.group.number):
+            break
     if answer.status != Status.OK:
         raise _why_not(answer, hold.name, hold.token)
     return answer.until_ms

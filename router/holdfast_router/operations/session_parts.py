@@ -5,6 +5,8 @@ locks, so a keepalive may leave out a group only if the session has no lock ther
 that, and the other parts therefore keep notes about it (``docs/internals/architecture.md``, Sessions):
 
 - A lock is returned to the caller only after another part has noted that the lock's part holds locks.
+- With two groups, there may be no other part to take the note. The session's *home* part may then do without it, but
+  only while the other part is empty. In return, an empty part never vouches for the home part.
 - A missing part means that the session has ended, unless the other parts have excused it.
 - An excused part is opened again only if it held no lock. The new part is usable only once it is sealed, so an OPEN
   that arrives late cannot replace a part whose locks were lost.
@@ -105,6 +107,8 @@ class Survey:
 
     def may_hold(self, group: int, known: Mapping[int, int] | None) -> bool:
         """Return whether a caller that has seen these change numbers may rely on a lock in this group."""
+        if group == self._key.home_group and not any(part.is_announced for part in self.parts.values()):
+            return True
         note = self.note(group)
         return note.holds or (known is not None and known.get(group, 0) != note.change)
 
@@ -220,29 +224,38 @@ class Parts:
     async def write(self, notes: Mapping[int, Note], groups: Iterable[int]) -> Responses:
         return await self.each(lambda group: self.keep(group, notes=notes), groups)
 
-    async def announce(self, group: GroupClient) -> None:
+    async def announce(self, group: GroupClient) -> bool:
         """Note in the other parts that the part in ``group`` holds locks, and then extend that part.
 
-        A keepalive that missed the note arrived before the extension, so it has not promised a later deadline.
+        A keepalive that missed the note arrived before the extension, so it has not promised a later deadline. Returns
+        False if the home part had to do without a note.
         """
+        home = self.key.home_group
         survey = await self.survey()
-        if group.number in survey.silent or len(survey.silent) > 1:
+        if group.number in survey.silent or home in survey.silent or len(survey.silent) > 1:
             survey = await self.survey(insist=True)
         if group.number not in survey.parts:
             raise survey.silent.get(group.number) or ended()
         note = Note(survey.parts[group.number].change, holds=True)
-        others = [number for number in survey.parts if number != group.number]
-        written = await self.write({group.number: note}, others)
+        written = await self.write({group.number: note}, survey.parts.keys() - {group.number})
         written.check(Status.OK, Status.CHANGED)
-        if not written.answers and (errors := [*written.silent.values(), *list(survey.silent.values())[1:]]):
-            raise errors[0]
-        for number in survey.silent:
-            # If the group is about to return, it gets the note before the next keepalive would bring it.
-            _send_and_forget(self.keep(self.core.group(number), notes={group.number: note}))
-        is_noted = bool(written.answers) or len(self.core.all_groups()) == 1
-        answer = await self.keep(group, notes={OWN: note} if is_noted else None)
+        notes = {OWN: note}
+        if home not in (0, group.number):
+            # From now on the home part grants nothing without a note. Copy what it has granted so far.
+            read = await self.each(self.read, [home], insist=True) if home in written.answers else Responses()
+            read.check(Status.OK)
+            if home not in read.answers:
+                raise _cannot_note(home)
+            view = msgspec.convert(read.answers[home].detail, PartView)
+            notes[home] = Note(view.change, view.holds)
+        elif not written.answers and (others := survey.current().keys() - {group.number}):
+            if not home or any(survey.note(number).holds for number in others):
+                raise _cannot_note(min(others))
+            notes = {}
+        answer = await self.keep(group, notes=notes)
         if answer.status not in (Status.OK, Status.CHANGED):
             raise why_over(answer)
+        return bool(notes)
 
     async def reopen(self, group: GroupClient) -> None:
         """Open the part in a group that the session has continued without.
@@ -267,27 +280,11 @@ class Parts:
 
     async def _survey_for_opening(self, group: int) -> Survey:
         survey = await self.survey()
-        if group in survey.silent or len(survey.silent) > 1:
-            raise survey.silent.get(group) or next(iter(survey.silent.values()))
-        if group not in survey.parts and survey.note(group).holds:
+        if survey.silent:  # The new part would lack the notes that only its predecessor had about that group.
+            raise next(iter(survey.silent.values()))
+        if group not in survey.parts and survey.may_hold(group, None):
             raise ended()
         return survey
-
-
-_UNAWAITED: Final[set[asyncio.Future[Answer]]] = set()
-
-
-def _send_and_forget(call: Awaitable[Answer]) -> None:
-    """Run an operation whose outcome does not matter. It ends at the latest when it times out."""
-
-    def forget(task: asyncio.Future[Answer]) -> None:
-        _UNAWAITED.discard(task)
-        if not task.cancelled():
-            task.exception()
-
-    task = asyncio.ensure_future(call)
-    _UNAWAITED.add(task)
-    task.add_done_callback(forget)
 
 
 def _notes_for(group: GroupClient, notes: Mapping[int, Note] | None) -> bytes:
@@ -303,6 +300,12 @@ def _no_response(group: int) -> HoldfastError:
     error = Unavailable(f"shard group {group} does not respond: try again")
     error.definite = False  # The operation may still be applied.
     return error
+
+
+def _cannot_note(group: int) -> HoldfastError:
+    return Unavailable(
+        f"this session needs shard group {group} for its first lock in another group: try again, or use a new session"
+    )
 
 
 def ended() -> SessionLost:

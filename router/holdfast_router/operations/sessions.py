@@ -47,13 +47,6 @@ from .requests import (
 from .session_parts import OPENING_MS, Parts, Responses, Survey, ended, why_over
 from .signed_text import CURSOR, SESSION, Cursor, SessionKey, TextSigner
 
-TRANSIT_PART: Final = 4
-"""A keepalive that leaves out a group promises ``1 / TRANSIT_PART`` of the TTL less.
-
-The response makes the caller drop any lock in that group that the notes do not mention, but only if the caller had
-received the grant before it sent the keepalive. This margin covers a grant that was still in transit.
-"""
-
 _DIGITS_MAX: Final = len(str(TOKEN_MAX))
 
 
@@ -134,10 +127,6 @@ class SessionOperations:
             known |= {number: view.change for number, view in views.items() if len(shown[number]) == len(view.lost)}
         # Use the deadlines from before the locks were listed. A lock lost since then cannot pass on any earlier.
         until_ms = min(answer.until_ms for answer in kept.answers.values())
-        if not is_whole and not asked.allow_partial:
-            # The notes may lack a lock that was granted while no other part was reachable.
-            more_lost = True
-            until_ms -= key.ttl_ms / TRANSIT_PART
         return SessionKept(
             session=asked.session,
             id=key.session.hex(),
@@ -260,6 +249,10 @@ async def _seal(parts: Parts, opened: Responses, *, is_shared: bool) -> Response
     read = _whole(await parts.each(parts.read_any, opened.answers, insist=True))
     views = {number: msgspec.convert(answer.detail, PartView) for number, answer in sorted(read.answers.items())}
     incarnation = _incarnation(views) if is_shared else b""
+    if len(parts.core.all_groups()) <= 2:
+        incarnation = incarnation[1:].ljust(INCARNATION_BYTES - 1, b"\0") + bytes([min(views)])  # See ``home_group``.
+    elif is_shared:
+        incarnation = incarnation[1:] + b"\0"
     earlier = next((view.incarnation for view in views.values() if view.incarnation), incarnation)
     last_group = max(group.number for group in parts.core.all_groups())
     parts.key = SessionKey(
@@ -335,7 +328,8 @@ def _needed(kept: Responses, survey: Survey | None, seen: Mapping[int, int] | No
     """
     if survey is not None and any(survey.may_hold(number, seen) for number in kept.missing):
         raise ended()
-    if survey is None or len(kept.silent) > 1:  # The notes about one group may all be in another that is down.
+    # The notes about one group may all be in another part that is down or has expired.
+    if survey is None or len(kept.silent) + len(kept.missing) > 1:
         return list(kept.silent)
     return [number for number in kept.silent if survey.may_hold(number, seen)]
 

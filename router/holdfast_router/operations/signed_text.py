@@ -24,7 +24,7 @@ class SessionKey(msgspec.Struct, array_like=True, frozen=True, omit_defaults=Tru
     """The session's TTL. It is part of the handle so that every router knows it and keepalives need not send it."""
     incarnation: bytes = b""
     """A value that distinguishes this session from a later one with the same id, which a delayed retry can open. The
-    value is empty if no retry is possible, or if the nodes were too old to report it."""
+    value may be empty if no retry is possible, or if the nodes were too old to report it."""
     is_sealed: bool = False
     """True if the groups have stored the session's incarnation and check it themselves. This requires level 5 or
     later."""
@@ -41,6 +41,14 @@ class SessionKey(msgspec.Struct, array_like=True, frozen=True, omit_defaults=Tru
     @property
     def has_notes(self) -> bool:
         return self.last_group > 0
+
+    @property
+    def home_group(self) -> int:
+        """The group that may grant locks without a note, or 0 if the session was created with three or more groups.
+
+        It is the last byte of the incarnation, so that every retry of the creating request gets the same value.
+        """
+        return self.incarnation[-1] if self.has_notes and self.incarnation else 0
 
     def was_opened_in(self, group: int) -> bool:
         """Return whether the session had a part in this group from the start."""

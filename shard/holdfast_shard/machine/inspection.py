@@ -394,7 +394,9 @@ def _part(part: Session | None, budget: ReadBudget) -> Answer:
         return (int(Status.LEASE_ENDED), 0, 0, [0, ""] if part is None else [part.revoked, part.text])
     budget.bytes_left -= len(part.metadata) + len(part.notes)
     opened_by = (part.client.number, part.number)
-    view = PartView(part.change, bool(part.held), opened_by, part.incarnation, part.metadata, part.notes)
+    holds = bool(part.held)
+    is_announced = holds and part.is_announced
+    view = PartView(part.change, holds, opened_by, part.incarnation, part.metadata, part.notes, is_announced)
     return (int(Status.OK), 0, 0, view)
 
 

@@ -79,6 +79,7 @@ class Session:
     async def acquire(self, group):
         names = (f"name/{number}" for number in NUMBERS)
         name = next(name for name in names if self.cluster.core.group_of(name).number == group)
+        self.last_name = name
         return await self.cluster.call("acquire", Acquire(name=name, session=self.text))
 
     async def keep(self, **fields):
@@ -177,26 +178,65 @@ async def test_group_is_needed_only_while_the_session_holds_a_lock_there(cluster
         cluster.down = set()
 
 
-async def test_lock_that_the_notes_lack_is_dropped_by_the_caller(cluster):
-    """This happens if no other part is reachable when the lock is granted."""
+@pytest.mark.parametrize("has_id", [False, True])
+@pytest.mark.parametrize("home", [1, 2])
+async def test_keepalive_fails_after_a_grant_in_one_outage_if_that_group_fails_next(cluster, home, has_id):
+    other = 3 - home
+    cluster.down = {1} if home == 2 else set()
+    session = await cluster.session(os.urandom(16) if has_id else b"")
+    cluster.down = set()
+    await session.keep()
+    cluster.down = {other}
+    await session.acquire(home)
+    cluster.down = {home}
+    for seen in (session.seen, ""):
+        with pytest.raises(Unavailable):
+            await cluster.call("keep_session", KeepSession(session=session.text, seen=seen))
+    await session.expire_in(home)
+    cluster.down = set()
+    with pytest.raises(SessionLost):
+        await session.keep()
+
+
+async def test_part_that_gets_its_first_lock_learns_of_a_grant_that_it_missed(cluster):
     session = await cluster.session()
-    cluster.down = {1}
-    if len(cluster.core.all_groups()) > 2:
-        await session.acquire(2)
-        cluster.down = {2}
-        with pytest.raises(Unavailable):  # The third group has the note.
-            await session.keep()
-        return
-    grant = await session.acquire(2)
     cluster.down = {2}
-    kept = await session.keep()
-    assert (kept.more_lost, kept.locks) == (True, [])
-    assert kept.expires_in_ms < 0.9 * grant.expires_in_ms
+    await session.acquire(1)
+    cluster.down = set()
+    await session.acquire(2)
+    cluster.down = {1}
+    with pytest.raises(Unavailable):
+        await session.keep()
+
+
+@pytest.mark.parametrize(("held_in", "wanted"), [(2, 1), (0, 2)])
+async def test_grant_that_a_later_keepalive_could_miss_is_taken_back(cluster, held_in, wanted):
+    session = await cluster.session()
+    if held_in:
+        await session.acquire(held_in)
+    cluster.down = {1, 2, 3} - {wanted}
+    with pytest.raises(Unavailable) as raised:
+        await session.acquire(wanted)
+    assert raised.value.definite
+    cluster.down = set()
+    grant = await cluster.call("acquire", Acquire(name=session.last_name, wait_ms=TTL_MS // 2))
+    await cluster.call("release", Release(lock_id=grant.lock_id))
+
+
+async def test_keepalive_without_a_group_promises_the_full_ttl(cluster):
+    for up, down in ((1, 2), (2, 1)):
+        cluster.down = set()
+        session = await cluster.session()
+        await session.acquire(up)
+        cluster.down = {down}
+        kept = await session.keep()
+        assert not kept.more_lost
+        assert kept.expires_in_ms > 0.8 * TTL_MS
 
 
 async def test_session_without_notes_needs_every_group(cluster):
     session = await cluster.session()
-    session.rewrite(last_group=0, is_sealed=False)
+    session.rewrite(last_group=0, is_sealed=False, incarnation=b"")
     grant = await session.acquire(1)
     cluster.down = {2}
     with pytest.raises(Unavailable):
@@ -238,9 +278,11 @@ async def test_part_that_expired_with_a_lock_is_not_replaced(cluster):
 
 async def test_session_that_was_ended_during_an_outage_stays_ended(cluster):
     session = await cluster.session()
+    grant = await session.acquire(2)
     cluster.down = {1}
     await session.keep()  # The excuse for group 1 must not outlast this outage.
     cluster.down = set()
+    await cluster.call("release", Release(lock_id=grant.lock_id))
     await session.keep()
     cluster.down = {2}
     await session.end()
