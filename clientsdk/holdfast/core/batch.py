@@ -159,7 +159,7 @@ class Batch:
         kinds = bytearray(sent.kinds)
         self.voided = [
             at
-            for at, kind in enumerate(kinds)
+            for at, kind in enumerate(sent.kinds)
             if not is_priority(kind, sent.options.get(at), token=sent.tokens[at], vouched=vouched)
         ]
         for at in self.voided:
