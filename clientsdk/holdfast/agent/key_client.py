@@ -14,7 +14,7 @@ from holdfast.core.call import Call, Nobody
 from holdfast.core.client import ClientCore
 from holdfast.core.trace import TraceContext
 from holdfast.errors import HoldfastError, Unavailable
-from holdfast.protocol.agent import IDLE_LOCKS, MAX_HOLD_MS_DEFAULT, AgentMsg, Held
+from holdfast.protocol.agent import IDLE_LOCKS, MAX_HOLD_MS_DEFAULT, AgentMsg, Granted, Held
 from holdfast.protocol.frames import Kind, Options, encode
 from holdfast.protocol.messages import Msg, Welcome
 
@@ -174,14 +174,18 @@ class Reply:
         if self.span is not None:
             self.span.end(local=True)
 
-    def held(self, token: int, until_ms: float) -> float:
+    def held(self, token: int, until_ms: float, quiet_until_ms: float | None = None) -> float:
         """Send HELD, and return the latest time until which the process may rely on the lock.
 
         The process's own deadline is earlier, because it counts the remaining time from just before it sent the
-        request.
+        request. ``quiet_until_ms`` is None unless this is a grant on a connection that has asked for quiet grants.
         """
         remaining_ms = max(int(until_ms - self.arrived_ms), 0)
-        self.outlet.send(_HELD, 0, self.number, encode(Held(token, remaining_ms)))
+        if quiet_until_ms is None:
+            held = Held(token, remaining_ms)
+        else:
+            held = Granted(token, remaining_ms, max(int(quiet_until_ms - self.arrived_ms), 0))
+        self.outlet.send(_HELD, 0, self.number, encode(held))
         if self.span is not None:
             self.span.end(token=token)
         return self.arrived_ms + remaining_ms

@@ -22,7 +22,7 @@ MAX_HOLD_MS_DEFAULT: Final = 24 * 3600 * 1000
 """How long, by default, the agent keeps renewing a lock after the process's last sign that it is still using the
 lock."""
 MAX_HOLD_MS_MAX: Final = 365 * 24 * 3600 * 1000
-IDLE_LOCKS: Final = 1_000
+IDLE_LOCKS: Final = 10_000
 """The default number of released locks that the agent keeps for reuse, per API key."""
 
 
@@ -57,6 +57,11 @@ class AgentMsg(enum.IntEnum):
     HAND_OVER = 44
     """Process to agent: ``list[Release]``. The process stops relying on these locks and leaves them to callers that
     know their LockIDs. The response is DONE once the service has recorded that, or REFUSED."""
+    QUIET_RELEASE = 45
+    """Process to agent: the :class:`Release` of a quiet grant, on the connection that brought the grant. There is no
+    response. If the connection has received any other message by the time this one is sent, a RELEASE must follow."""
+    ATTEND = 46
+    """Agent to process, without a request; the body is empty. The grants on this connection are no longer quiet."""
 
 
 class Acquire(Struct, array_like=True, gc=False):
@@ -77,6 +82,14 @@ class Held(Struct, array_like=True, gc=False):
     token: int
     remaining_ms: int
     """The time for which the lock is valid, counted from a clock reading taken *before* the request was sent."""
+
+
+class Granted(Held, array_like=True, gc=False):
+    """The :class:`Held` that responds to an ACQUIRE on a connection that has asked for quiet grants."""
+
+    quiet_ms: int | None = None
+    """The time for which the process may use QUIET_RELEASE, counted like ``remaining_ms``, or 0. None means that the
+    agent does not know of the request for quiet grants, because it is an older release or has been reloaded."""
 
 
 class Release(Struct, array_like=True, gc=False):
@@ -122,6 +135,8 @@ class Listen(Struct, array_like=True, gc=False):
     """
     reconnects: bool = False
     """Whether the process will reconnect before its locks expire if its connections are closed."""
+    quiet: bool = False
+    """Whether the process asks for quiet grants on this connection. The request lasts until the agent reloads."""
 
 
 class Lost(Struct, array_like=True, gc=False):
@@ -184,6 +199,7 @@ class LockRefusal(Refusal, array_like=True):
 
 decode_acquire = decoder(TracedAcquire)
 decode_held = decoder(Held)
+decode_granted = decoder(Granted)
 decode_release = decoder(TracedRelease)
 decode_cancel = decoder(int)
 decode_look = decoder(TracedLook)

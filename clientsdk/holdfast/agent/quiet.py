@@ -1,0 +1,44 @@
+"""Quiet grants, which a process may release without waiting for a response (``docs/internals/agent-protocol.md``).
+
+The process writes QUIET_RELEASE and then checks its connection for messages. Before the agent reports to the service
+that such a lock is in use, it writes ATTEND and then reads the connection. Each side writes first and reads second, so
+either the agent sees the release, or the process sees ATTEND and sends an ordinary RELEASE.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+Attend = Callable[[Callable[[], None]], None]
+"""A function that writes ATTEND to one connection, handles the messages that have arrived there, and then calls its
+argument. It does all this after it has returned, because its caller may be in the middle of another operation."""
+
+
+class QuietGrants:
+    """The quiet grants that were made on one connection since its last ATTEND."""
+
+    __slots__ = ("_waiting", "attend", "is_ending", "is_over")
+
+    def __init__(self, attend: Attend) -> None:
+        self.attend = attend
+        self.is_ending = False
+        """Whether ATTEND has been requested. Later grants then need a new object."""
+        self.is_over = False
+        """Whether the agent has read every quiet release of these grants that no RELEASE will follow."""
+        self._waiting: list[Callable[[], None]] = []
+
+    def end(self, then: Callable[[], None]) -> None:
+        """Make the process wait for the release of these grants from now on, and call ``then`` once that is certain."""
+        if self.is_over:
+            then()
+            return
+        self._waiting.append(then)
+        if not self.is_ending:
+            self.is_ending = True
+            self.attend(self._ended)
+
+    def _ended(self) -> None:
+        self.is_over = True
+        waiting, self._waiting = self._waiting, []
+        for then in waiting:
+            then()
