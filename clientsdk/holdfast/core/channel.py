@@ -119,6 +119,8 @@ class ReadChannel:
         """The operations that are held back until an abandoned write to the same lock name has finished, by name."""
         self._keepalives_due_ms = inf
         """The time at which queued keepalives stop waiting for the window and are sent in their own batch."""
+        self._is_deferring = False
+        """Whether the queue consists of lazy releases, and waits for another write (see :meth:`WriteChannel.defer`)."""
 
     @property
     def busy(self) -> bool:
@@ -145,6 +147,8 @@ class ReadChannel:
 
         A flush is requested when a batch is created, when it becomes full, and when the window may have room again.
         """
+        if self._is_deferring:
+            self.hurry()
         if kind == _KEEPALIVE:
             self._expect_keepalive(ttl_ms)
         batch: Batch | None
@@ -162,6 +166,13 @@ class ReadChannel:
         if batch.full:
             self._runtime.flush_soon()
         return batch
+
+    def hurry(self) -> None:
+        """End the wait of the lazy releases, if there are any, so that the next flush sends them."""
+        if self._is_deferring:
+            self._is_deferring = False
+            del self._runtime.deferred[self]
+            self._runtime.flush_soon()
 
     def _start_batch(self) -> Batch:
         now = self._runtime.clock()
@@ -215,6 +226,7 @@ class ReadChannel:
         return batch
 
     def _unpark(self, batch: Batch) -> None:
+        self.hurry()
         is_urgent = len(batch.priority(self._runtime.vouched)) == len(batch.callers)
         (self.urgent if is_urgent else self.queue).append(batch)
         self._open = self._open_urgent = None  # Later operations must not join a batch that is ahead of it.
@@ -301,7 +313,7 @@ class ReadChannel:
                 self._send(batch, now_ms)
         if self.free_ms <= now_ms:
             self.free_ms = 0.0
-        for queue in (self.urgent,) if self.free_ms else (self.urgent, self.queue):
+        for queue in (self.urgent,) if self.free_ms or self._is_deferring else (self.urgent, self.queue):
             while queue and (not self._in_flight or self._may_follow(queue[0], now_ms)):
                 batch, unwritable = queue[0], None
                 try:
@@ -484,6 +496,7 @@ class ReadChannel:
 
     def hold_back(self, refusal: Refusal) -> None:
         """Pause new operations because a quota is exhausted. Move priority operations to the urgent queue."""
+        self.hurry()
         now_ms = self._runtime.clock()
         self._throttle = refusal
         self.free_ms = max(self.free_ms, now_ms + refusal.retry_after_ms)
@@ -622,6 +635,7 @@ class ReadChannel:
 
     def close(self, error: HoldfastError) -> None:
         """Stop sending. Fail sent operations with :class:`OutcomeUnknown`, and unsent operations with ``error``."""
+        self.hurry()
         sent, unsent = [*self._in_flight.values(), *self.resend], [*self.urgent, *self.queue, *self._parked.values()]
         self._in_flight, self.resend, self.queue, self.urgent, self._parked = {}, [], deque(), deque(), {}
         self._open = self._open_urgent = None
@@ -668,6 +682,37 @@ class WriteChannel(ReadChannel):
         self._pinned: dict[int, None] = {}
         """The sequence numbers of acquires whose CANCEL has no response yet. The watermark must not advance past
         them."""
+        self.lazy: dict[str, Caller] = {}
+        """The caller of the latest lazy release of each lock name, until that release has an outcome."""
+
+    def defer(self, caller: Caller, name: str, token: int, within_ms: float) -> Batch:
+        """Append a lazy release to a batch, and return that batch.
+
+        The batch waits for another write to the group, so that both share a log entry, but for at most ``within_ms``.
+        """
+        runtime = self._runtime
+        self.lazy[name] = caller
+        if (self.waiting and not self._is_deferring) or self.free_ms or self.order.lines or runtime.closing:
+            return self.call(caller, RELEASE, name, 0, token)
+        now_ms = runtime.clock()
+        shared_ms = runtime.timeout_ms / SHARED_TIME
+        batch = self._open
+        if batch is None:
+            batch = self._open = Batch(now_ms, now_ms + runtime.timeout_ms)
+            self.queue.append(batch)
+            runtime.wake(now_ms + shared_ms)
+        batch.add(caller, RELEASE, name, 0, token, 0, 0, None)
+        self._is_deferring = True
+        due_ms = runtime.deferred[self] = min(now_ms + min(within_ms, shared_ms), runtime.deferred.get(self, inf))
+        if batch.full:
+            self.hurry()
+        elif runtime.wakes_for_deferred:
+            runtime.wake(due_ms)
+        return batch
+
+    def is_next(self, batch: Batch | None) -> bool:
+        """Return whether an operation that is issued now would join ``batch``."""
+        return batch is not None and batch is self._open and not batch.full
 
     def registered(self, client: int) -> None:
         """Switch to a new client number and restart the sequence numbers.
@@ -685,6 +730,7 @@ class WriteChannel(ReadChannel):
 
         Queued operations complete with ``UNREGISTERED``, because they would mean something else under a new number.
         """
+        self.hurry()
         self.registered(0)
         queue = (*self.urgent, *self.queue, *self._parked.values())
         self.queue, self.urgent, self._open, self._open_urgent, self._parked = deque(), deque(), None, None, {}

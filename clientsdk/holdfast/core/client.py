@@ -179,6 +179,7 @@ class ClientCore(Runtime):
     def release_all(self) -> None:
         """Release all locks, cancel all pending acquires, and reject new ones."""
         self.closing = True
+        self.send_deferred()
         for group in self.groups.values():
             for caller in group.writes.callers():
                 if isinstance(caller, AbstractHold):
@@ -205,6 +206,7 @@ class ClientCore(Runtime):
 
     def release_renewed(self) -> None:
         """Release renewed locks, cancel waiting acquires, and hand over the locks with ``renew=False``."""
+        self.send_deferred()
         for session in list(self.sessions.values()):
             session.end(None)
         for group in self.groups.values():
@@ -400,6 +402,8 @@ class ClientCore(Runtime):
         if self.closed:
             return
         self._check_clocks()
+        if self.deferred:
+            self.send_deferred(now_ms)
         for lease in self.leases.take(now_ms):
             lease.due(now_ms)
         for hold in self.waits.take(now_ms):
@@ -431,6 +435,8 @@ class ClientCore(Runtime):
         due_ms = min(self.leases.next_due_ms(), self.waits.next_due_ms())
         if self._later:
             due_ms = min(due_ms, self._later[0][0])
+        if self.deferred and self.wakes_for_deferred:
+            due_ms = min(due_ms, *self.deferred.values())
         if self.watches:
             due_ms = min(due_ms, now_ms + LOOK_MS)
         for group in self.groups.values():

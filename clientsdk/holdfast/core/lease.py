@@ -573,6 +573,7 @@ class GroupClient:
     def event(self, event: Event) -> None:
         if event.client != self.writes.client:
             return
+        self.writes.hurry()  # The event may be the recall or the loss of a lock whose lazy release is waiting.
         if event.kind == EventKind.GRANTED:
             self._granted(event)
         elif event.kind == EventKind.ENDED:

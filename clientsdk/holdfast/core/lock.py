@@ -7,12 +7,14 @@
                          └─→ WAITING ─────┘    └── lost ─→ LOST ── release, acquire
                             (in the queue)
 
-A failed acquire cancels its request and returns to IDLE.
+A failed acquire cancels its request and returns to IDLE. A lazy release returns to IDLE at once, and continues in a
+:class:`LazyRelease`.
 """
 
 from __future__ import annotations
 
 import enum
+from collections.abc import Callable
 from functools import partial
 from math import inf
 from typing import Any, Final, Protocol
@@ -240,6 +242,8 @@ class Hold(AbstractHold):
 
     def issue(self, lease: int, wait_ms: int) -> None:
         """Add the acquire to a batch. ``lease`` is the number of the session's lease in the group, or 0."""
+        if self.group.writes.lazy and self._follows_lazy_release(wait_ms):
+            return
         options = self.options
         # No lock object relies on a hold without a listener, and a negative cache entry expires soon anyway.
         apart = self._listener is None or (options is not None and options.mode == CACHE)
@@ -249,6 +253,20 @@ class Hold(AbstractHold):
         self._at = len(batch.callers) - 1
         if self.trace is not None:
             batch.trace_last(self.trace)
+
+    def _follows_lazy_release(self, wait_ms: int) -> bool:
+        """Delay the acquire if it could overtake a lazy release of the same name. Return whether it was delayed."""
+        writes = self.group.writes
+        release = writes.lazy.get(self.name)
+        if not isinstance(release, LazyRelease) or writes.is_next(release._batch):
+            return False
+        release.followers.append(partial(self._resume_attempt, self._attempt, wait_ms))
+        self.limit()
+        return True
+
+    def _resume_attempt(self, attempt: int, wait_ms: int) -> None:
+        if attempt == self._attempt and self.state is ASKED:
+            self._send_acquire(wait_ms)
 
     @property
     def _mark(self) -> int:
@@ -730,6 +748,24 @@ class Hold(AbstractHold):
         self._leave()
         self._send_release()
 
+    def release_lazily(self, within_ms: float) -> None:
+        """Release the lock together with the next write to its group, or after ``within_ms`` if there is none.
+
+        The hold is idle at once. A lock that is lost or recalled is released without delay, as another client waits.
+        """
+        if self.state is LOST or self._is_awaited or self._may_be_duplicate:
+            self.release(None)
+            return
+        assert self.state is HELD
+        LazyRelease(self, within_ms)
+        self.state = IDLE
+        self._leave()
+
+    @property
+    def _is_awaited(self) -> bool:
+        """Whether the group has recalled the lock for another client."""
+        return False
+
     def _send_release(self) -> None:
         batch = self.group.writes.call(self, RELEASE, self.name, 0, self.token)
         if self.trace is not None:
@@ -792,6 +828,40 @@ class Hold(AbstractHold):
             settle(waiter)
         else:
             fail(waiter, loss)
+
+
+class LazyRelease(Hold):
+    """Takes over the grant of a hold in order to release it, so that the hold can be acquired again at once."""
+
+    __slots__ = ("followers",)
+
+    def __init__(self, hold: Hold, within_ms: float) -> None:
+        super().__init__(hold.core, hold.name, hold.ttl_ms, 0, None, None, False)
+        self.followers: list[Callable[[], None]] = []
+        """The callbacks that send the acquires of the same name which wait for this release."""
+        self.state = RELEASING
+        self.group, self.token, self.trace = hold.group, hold.token, hold.trace
+        self._released_from = hold.lease
+        batch = self._batch = self.group.writes.defer(self, self.name, self.token, within_ms)
+        if self.trace is not None:
+            batch.trace_last(self.trace)
+
+    def _release_answered(self, status: int) -> None:
+        super()._release_answered(status)
+        self._resume_followers()
+
+    def _release_failed(self, error: HoldfastError) -> None:
+        super()._release_failed(error)
+        self._resume_followers()
+
+    def _resume_followers(self) -> None:
+        """Send the waiting acquires after the response or the first error, when an ordinary release returns."""
+        self._batch = None
+        lazy = self.group.writes.lazy
+        if lazy.get(self.name) is self:
+            del lazy[self.name]
+        while self.followers:
+            self.followers.pop(0)()
 
 
 class PlainLease(LockLease):

@@ -61,6 +61,13 @@ class Driver(Protocol):
         """Close the connection, which is no longer usable, and connect again."""
 
 
+class Deferring(Protocol):
+    """A channel in which lazy releases wait for another write."""
+
+    def hurry(self) -> None:
+        """Stop waiting, and send the releases with the next flush."""
+
+
 class Runtime:
     """The shared state of a client.
 
@@ -99,6 +106,13 @@ class Runtime:
         self._tiebreak = 0
         self.repeats = 0
         """The number of operations that are waiting for a retry timer. They are in no channel during that time."""
+        self.deferred: dict[Deferring, float] = {}
+        """The channels in which lazy releases are waiting, each with the time at which the wait ends."""
+        self.wakes_for_deferred = True
+        """Whether :meth:`wake` covers :attr:`deferred`. If not, the driver must call :meth:`send_deferred` in time.
+
+        Most waits end early, and a time that was passed to :meth:`wake` cannot be withdrawn.
+        """
 
     def check_open(self) -> None:
         """Raise :class:`ClientClosed` if the client is closing or closed."""
@@ -121,6 +135,11 @@ class Runtime:
         if due_ms < self._wake_ms:
             self._wake_ms = due_ms
             self.driver.wake(due_ms)
+
+    def send_deferred(self, until_ms: float = inf) -> None:
+        """Send the lazy releases whose wait would end by ``until_ms``. By default, send all of them."""
+        for channel in [channel for channel, due_ms in self.deferred.items() if due_ms <= until_ms]:
+            channel.hurry()
 
     def after(self, delay_ms: float, callback: Callable[[], None]) -> None:
         """Run the callback after a delay. Use this for rare timers; leases and waits use a :class:`Wheel`."""
