@@ -19,7 +19,7 @@ def _gives_it_up(self: DelegatedHold) -> None:
     self.release(None)
 
 
-def _grants_after_a_recall(self: DelegatedHold) -> bool:
+def _grants_after_a_recall(self: DelegatedHold, now_ms: float) -> bool:
     return self.state is HELD and self.token < self.last_token
 
 
@@ -45,7 +45,7 @@ MUTANTS = (
     ),
     Mutant(
         "a recalled hold is granted again", Promise.FREE,
-        patch(DelegatedHold, "has_next", property(_grants_after_a_recall)), (_CORE,),
+        patch(DelegatedHold, "has_next_at", _grants_after_a_recall), (_CORE,),
     ),
     Mutant(
         "an agent that is cut off grants for as long as its lease lasts", Promise.TOKENS_RISE,

@@ -106,7 +106,7 @@ MUTANTS = (
         "test_holder_is_notified_of_loss_after_agent_is_killed",
     ),
     _mutant(
-        "an agent grants from a robbed range", Promise.TOKENS_RISE, patch(delegated, "SETTLE_MS_MAX", 60_000),
+        "an agent grants from a robbed range", Promise.TOKENS_RISE, patch(delegated, "CONFIRMED_MS", 60_000),
         "test_disconnected_agent_stops_granting_a_lock_that_was_stolen_or_broken_immediately",
     ),
     _mutant(

@@ -46,6 +46,17 @@ def test_disconnected_agent_stops_granting_a_lock_that_was_stolen_or_broken_imme
     _check(plan, "delegated hold taken at once", "granted after a hold was taken at once")
 
 
+@pytest.mark.long
+def test_disconnected_agent_stops_granting_locks_that_were_confirmed_together() -> None:
+    """Each name returns after more than 2 s, so only the group's confirmations keep it with the agent."""
+    turn = [Step("hold", name, ttl=30.0, wait=0.2, hold=0.02, think=0.4, number=1) for name in "abcdef"]
+    agent = Client(False, ((replace(turn[0], think=START_S), *turn[1:], *turn * 5),), agent=True)
+    ordinary = replace(turn[0], wait=1.0, think=0.02)
+    robber = _client(replace(ordinary, what="steal_now", wait=5.0, think=8.1), *(ordinary,) * 4, sdk=True)
+    plan = _plan(agent, robber, faults=(Fault(8.0, "cut_client", seconds=7.0, amount=1.0),), seconds=16.0)
+    _check(plan, "delegated hold taken at once", "granted after a hold was taken at once")
+
+
 @pytest.mark.parametrize("step", ["keep", "keep_resumable"])
 @pytest.mark.parametrize("level", [COORDINATING, NEWEST])
 def test_http_hold_survives_router_restarts(step: str, level: int) -> None:

@@ -2,17 +2,23 @@
 
 Delegation pays off only for locks that are reused. The first time a lock is acquired, the agent requests just one
 fencing token, which keeps the release cheap. It requests more tokens each time the previous range is used up.
+
+The lease of an idle lock is not renewed. Its right to grant is, by one confirmation for all locks in its shard group.
 """
 
 from __future__ import annotations
 
 from collections import OrderedDict
 from functools import partial
+from itertools import islice
+from math import inf
 from typing import Final, TypeVar
 
 from holdfast.core.call import Nobody
 from holdfast.core.client import ClientCore
+from holdfast.core.confirmations import CONFIRMED_MS, Confirmations
 from holdfast.core.delegated import DelegatedHold
+from holdfast.core.lease import GroupClient
 from holdfast.core.lock import HELD
 from holdfast.core.saved import SavedHold
 from holdfast.protocol.agent import IDLE_LOCKS, Acquire
@@ -28,14 +34,20 @@ UNRENEWED_SHARE: Final = 0.95
 """Like ``VALID_SHARE``, but for an acquire with ``renew=False``, whose caller relies on getting the whole TTL."""
 RELEASED_SHARE: Final = 0.1
 """The fraction of the idle locks that is released at once when there are too many."""
-TOKENS_AGAIN: Final = 16
+QUOTA_SHARE: Final = 0.75
+"""The fraction of a tenant's quota share in a group above which the agent releases its idle locks there.
+
+The rest stays free for other acquires. If another group needs quota, the service can move it there.
+"""
+TOKENS_AGAIN: Final = 64
 """The number of fencing tokens that the agent requests when a lock is acquired for the second time."""
 TOKENS_GROWTH: Final = 4
 RECALLED_MS: Final = 30_000.0
-"""How long the agent refrains from requesting delegation of a lock after the service has recalled that lock."""
-NAMES_MAX: Final = 10_000
+"""How long the agent refrains from requesting delegation of a lock after a recall for another machine."""
+NAMES_MAX: Final = 20_000
 """The maximum number of lock names that the agent remembers as recently used, and likewise as recalled."""
-LOOK_MS: Final = 1_000.0
+LOOK_MS: Final = 800.0
+"""The interval between sweeps, and so between the confirmations from a group."""
 
 T = TypeVar("T")
 
@@ -43,21 +55,21 @@ T = TypeVar("T")
 class IdleHold:
     """A delegated lock that no process is using. This object receives the notifications about the underlying hold."""
 
-    __slots__ = ("_locks", "_since_ms", "hold")
+    __slots__ = ("_locks", "group", "hold", "until_ms")
 
-    def __init__(self, locks: IdleLocks, hold: DelegatedHold) -> None:
+    def __init__(self, locks: IdleLocks, group: IdleGroup, hold: DelegatedHold) -> None:
         self._locks = locks
+        self.group = group
         self.hold = hold
-        self._since_ms = hold.core.clock()
+        self.until_ms = hold.until_ms - hold.ttl_ms * VALID_SHARE
+        """The time after which too little of the lease remains for a local grant."""
+        hold.renews, hold.is_idle = False, True
 
-    @property
-    def left_ms(self) -> float:
-        """The time for which the lock can still be granted locally."""
-        hold = self.hold
-        until_ms = min(
-            hold.until_ms - hold.ttl_ms * VALID_SHARE, self._since_ms + hold.ttl_ms / 3, hold.grants_until_ms
-        )
-        return until_ms - hold.core.clock()
+    def is_usable(self, now_ms: float) -> bool:
+        """Return whether the lock can still be granted locally."""
+        if now_ms >= self.until_ms:  # The response to a renewal may have arrived since the release.
+            self.until_ms = self.hold.until_ms - self.hold.ttl_ms * VALID_SHARE
+        return now_ms < self.until_ms and self.hold.has_next_at(now_ms)
 
     def hold_lost(self, reason: Reason, text: str) -> None:
         self._locks.forget(self)
@@ -67,6 +79,39 @@ class IdleHold:
         self._locks.note_recall(self.hold.name)
         self._locks.forget(self)
         self.hold.release(None)
+
+
+class _Delayed:
+    """The listener of a resumed lock that waits for its lock delay. Such a lock is never delegated."""
+
+    def __init__(self, hold: DelegatedHold) -> None:
+        self._hold = hold
+
+    def hold_lost(self, reason: Reason, text: str) -> None:
+        self._hold.release(None)
+
+
+class IdleGroup:
+    """The state that the idle locks in one shard group share."""
+
+    __slots__ = ("_locks", "confirmations", "count", "used_ms")
+
+    def __init__(self, locks: IdleLocks, group: GroupClient) -> None:
+        self._locks = locks
+        self.confirmations = Confirmations(group, self._check_quota)
+        self.count = 0
+        """The number of idle locks at the last sweep."""
+        self.used_ms = -inf
+        """The time at which a lock last became idle."""
+
+    def is_worth_confirming(self, now_ms: float) -> bool:
+        """Return whether the confirmations since the last use have cost less than one operation per idle lock."""
+        return now_ms - self.used_ms < max(self.count, 1) * LOOK_MS
+
+    def _check_quota(self, held: int, share: int) -> None:
+        excess = held - int(share * QUOTA_SHARE)
+        if excess > 0:
+            self._locks.release_in(self, excess)
 
 
 class IdleLocks:
@@ -80,6 +125,7 @@ class IdleLocks:
         """Whether the service accepts the API key."""
         self._holds: dict[str, IdleHold] = {}
         """The idle locks by name, longest idle first."""
+        self._groups: dict[GroupClient, IdleGroup] = {}
         self._awaited: dict[str, int] = {}
         """The number of acquires pending in the service, by name."""
         self._tokens: OrderedDict[str, int] = OrderedDict()
@@ -116,33 +162,54 @@ class IdleLocks:
     def note_recall(self, name: str) -> None:
         self.recalls += 1
         self._tokens.pop(name, None)
+        if name in self._awaited:
+            # A local process is waiting, so the lock is still used here. It waits in the service's queue like any other
+            # client, and the service delegates the lock again only once that queue is empty.
+            _remember(self._tokens, name, 1)
+            return
         self._recalled.pop(name, None)
         _remember(self._recalled, name, self._core.clock() + RECALLED_MS)
+
+    def confirm_with_group(self, hold: DelegatedHold) -> None:
+        """Let the confirmations from its group count for a hold that can be granted again."""
+        if hold.token < hold.last_token:
+            hold.confirmations = self._group_of(hold).confirmations
+
+    def _group_of(self, hold: DelegatedHold) -> IdleGroup:
+        group = self._groups.get(hold.group)
+        if group is None:
+            group = self._groups[hold.group] = IdleGroup(self, hold.group)
+        return group
 
     # Idle locks.
 
     def add(self, hold: DelegatedHold) -> None:
         """Keep a lock for reuse after a process has released it. If it cannot be reused, release it in the service."""
-        name = hold.name
-        if not hold.has_next or name in self._awaited or not self.is_open:
+        now_ms = self._core.clock()
+        if not hold.has_next_at(now_ms) or hold.name in self._awaited or not self.is_open:
             hold.release(None)
             return
-        hold.renews = False
-        idle = self._holds[name] = IdleHold(self, hold)
-        hold.listen(idle)
+        self._keep(hold, now_ms)
         if len(self._holds) > self.limit:
             self._release_oldest(int(self.limit * RELEASED_SHARE) + 1)
-        self._schedule_sweep()
+
+    def _keep(self, hold: DelegatedHold, now_ms: float) -> None:
+        group = self._group_of(hold)
+        group.used_ms = now_ms
+        idle = self._holds[hold.name] = IdleHold(self, group, hold)
+        hold.listen(idle)
+        if not self._is_timed:
+            self._schedule_sweep()
 
     def take(self, asked: Acquire) -> DelegatedHold | None:
         """Return the idle lock for this acquire, or None. An idle lock that does not suit the acquire is released."""
         idle = self._holds.pop(asked.name, None)
         if idle is None:
             return None
-        hold = idle.hold
+        hold, now_ms = idle.hold, self._core.clock()
         is_plain = asked.options is None or asked.options == Options(metadata=asked.options.metadata)
-        lasts = asked.renews or hold.until_ms >= self._core.clock() + hold.ttl_ms * UNRENEWED_SHARE
-        if is_plain and hold.ttl_ms == asked.ttl_ms and lasts and idle.left_ms > 0 and not hold.in_doubt:
+        lasts = asked.renews or hold.until_ms >= now_ms + hold.ttl_ms * UNRENEWED_SHARE
+        if is_plain and hold.ttl_ms == asked.ttl_ms and lasts and idle.is_usable(now_ms) and not hold.in_doubt:
             return hold
         hold.release(None)
         return None
@@ -172,6 +239,11 @@ class IdleLocks:
         for name in [*self._holds][:number]:
             self.release(name)
 
+    def release_in(self, group: IdleGroup, number: int) -> None:
+        """Release the locks that have been idle longest in one shard group."""
+        for name in [*islice((name for name, idle in self._holds.items() if idle.group is group), number)]:
+            self.release(name)
+
     def close(self) -> None:
         """Release all idle locks, because the service has rejected the API key or the agent is shutting down."""
         self.is_open = False
@@ -182,17 +254,28 @@ class IdleLocks:
                 hold.leave_to_its_caller()  # The service lets the lease expire and then applies the lock delay.
 
     def _schedule_sweep(self) -> None:
-        if self._holds and not self._is_timed:
-            self._is_timed = True
-            self._core.after(LOOK_MS, self._sweep)
+        self._is_timed = True
+        self._core.after(LOOK_MS, self._sweep)
 
     def _sweep(self) -> None:
+        """Release the locks that can no longer be granted, and request the confirmations for the others."""
         self._is_timed = False
+        now_ms = self._core.clock()
+        for group in self._groups.values():
+            group.count = 0
         for idle in [*self._holds.values()]:
-            if idle.left_ms <= 0:
-                self.forget(idle)
-                idle.hold.release(None)
-        self._schedule_sweep()
+            group = idle.group
+            # The first test is cheap. A lock that passes it wrongly is still checked before a grant, and recalled.
+            is_confirmed = now_ms < idle.until_ms and now_ms < group.confirmations.sent_ms + CONFIRMED_MS
+            if is_confirmed or idle.is_usable(now_ms):
+                group.count += 1
+            else:
+                self.release(idle.hold.name)
+        wanted = [group for group in self._groups.values() if self.is_open and group.is_worth_confirming(now_ms)]
+        for group in wanted:
+            group.confirmations.request()
+        if self._holds or wanted:
+            self._schedule_sweep()
 
     # Saving and resuming across a reload.
 
@@ -205,13 +288,12 @@ class IdleLocks:
             delay_ms = each.options.lock_delay_ms if each.options is not None else 0
             options = each.options if delay_ms else None
             hold = DelegatedHold(self._core, each.name, each.ttl_ms, 0, options, renews=each.renews, tokens=0)
-            idle = IdleHold(self, hold)
-            hold.resume(each, Nobody(), idle)
+            hold.resume(each, Nobody(), _Delayed(hold))
             if delay_ms:
                 self.release_later(hold, delay_ms)  # Restart the delay, because the elapsed part was not saved.
             else:
-                self._holds[each.name] = idle
-        self._schedule_sweep()
+                self.confirm_with_group(hold)
+                self._keep(hold, self._core.clock())
 
 
 def _remember(names: OrderedDict[str, T], name: str, what: T) -> None:

@@ -273,10 +273,10 @@ class OwnLock(HeldLock):
     def _take_over(self, asked: Acquire) -> None:
         """Grant an idle lock to the process, with the next fencing token of the delegated range."""
         hold, process = self.hold, self.process
+        hold.keep(self.renews)
         self.token = hold.grant_next()
         hold.listen(self)
         hold.options, hold.metadata = asked.options, asked.options.metadata if asked.options is not None else b""
-        hold.keep(self.renews)
         process.held[self.name, self.token] = self
         self.upstream.granted += 1
         self.upstream.granted_here += 1
@@ -293,6 +293,7 @@ class OwnLock(HeldLock):
     def set_result(self, result: object, /) -> None:
         process, self.token = self.process, self.hold.token
         self._is_answered()
+        self.upstream.idle.confirm_with_group(self.hold)
         self.upstream.granted += 1
         process.held[self.name, self.token] = self
         self.upstream.count()
@@ -393,6 +394,8 @@ class OwnLock(HeldLock):
 
     def abandon(self) -> None:
         options = self.hold.options
+        # The process may have settled the lock through another agent, which only a renewal of this lease reveals.
+        self.hold.confirmations = None
         if not self.renews and self.hold.state is HELD:
             if self.process.hands_over:
                 self.hold.leave_to_its_user()
@@ -441,6 +444,7 @@ class OwnLock(HeldLock):
         lock.token, lock.alive_ms, lock.told_ms = hold.token, saved.alive_ms, saved.told_ms
         lock.is_silent = saved.renews and not hold.renews
         lock.hold.resume(hold, lock, lock)
+        upstream.idle.confirm_with_group(lock.hold)
         if hold.reason:
             lock.lost_ms = upstream.core.clock()
         return lock

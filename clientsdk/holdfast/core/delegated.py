@@ -6,7 +6,7 @@ Otherwise the client *settles* it, which turns it into an ordinary hold with the
 
 If the client does not respond to a recall within ``SETTLE_MS_MAX``, another client that steals or breaks the lock may
 invalidate the whole range. The right to grant is therefore a short lease of its own. It starts at the last request
-whose response showed no recall.
+whose response showed no recall, which may be one for all holds in the group (:mod:`.confirmations`).
 """
 
 from __future__ import annotations
@@ -16,15 +16,17 @@ from typing import Any, Final, Protocol, cast
 from holdfast.protocol.errors import HoldfastError, Rejected
 from holdfast.protocol.frames import LEFT, SDK_HELD, HeldRow, Kind, Options
 from holdfast.protocol.levels import DELEGATING
-from holdfast.protocol.limits import SETTLE_MS_MAX
 
 from .client import ClientCore
-from .lease import ELSEWHERE_MS, reason_of, valid_until
+from .confirmations import CONFIRMED_MS, Confirmations
+from .lease import ELSEWHERE_MS, reason_of
 from .lock import ACQUIRE, HELD, MOVED, OK, RELEASING, Hold, Listener
 from .runtime import GRAIN_BITS, RETRY_MS_MAX, Waiter
 from .saved import SavedHold
 
 _SETTLE: Final = int(Kind.SETTLE)
+RENEWED_SHARE: Final = 0.25
+"""The fraction of the TTL after which a local grant renews the lease. Routers charge extra for earlier renewals."""
 
 
 class Delegate(Listener, Protocol):
@@ -41,7 +43,10 @@ class Delegate(Listener, Protocol):
 class DelegatedHold(Hold):
     """A :class:`Hold` that requests delegation. The group decides whether to delegate (see :attr:`is_delegated`)."""
 
-    __slots__ = ("_settling", "_since_ms", "is_recalled", "last_token", "metadata", "tokens")
+    __slots__ = (
+        "_resumed_ms", "_settling", "_since_ms", "confirmations", "is_idle", "is_recalled", "last_token", "metadata",
+        "tokens",
+    )  # fmt: skip
 
     def __init__(
         self,
@@ -59,6 +64,12 @@ class DelegatedHold(Hold):
         self.last_token = 0
         """The last token of the delegated range, or 0 for an ordinary hold."""
         self.is_recalled = False
+        self.is_idle = False
+        """Whether the lock is between two users."""
+        self.confirmations: Confirmations | None = None
+        """The confirmations from the hold's group, if they count for this hold."""
+        self._resumed_ms = 0.0
+        """The time of the last confirmation before a reload."""
         self.metadata = options.metadata if options is not None else b""
         """The current user's metadata. Other clients see it once the hold is settled."""
         self._since_ms = 0.0
@@ -90,22 +101,29 @@ class DelegatedHold(Hold):
     # Local grants.
 
     @property
-    def grants_until_ms(self) -> float:
-        """The time until which :meth:`grant_next` may be called; 0 if it may not."""
-        lease = self.lease
-        if lease is None or self.token >= self.last_token or self.is_recalled:
+    def confirmed_ms(self) -> float:
+        """The time up to which the hold is known not to have been recalled, or 0."""
+        own_ms = self.lease.confirmed_ms if self.lease is not None else 0.0
+        if not own_ms:
             return 0.0
-        return min(self.until_ms, valid_until(lease.confirmed_ms, SETTLE_MS_MAX))
+        if own_ms < self._resumed_ms:
+            own_ms = self._resumed_ms
+        return own_ms if self.confirmations is None else self.confirmations.confirmed_ms(own_ms)
 
     @property
     def has_next(self) -> bool:
         """Whether the next user may have the lock without a request to the group."""
-        return self.grants_until_ms > self.core.clock()
+        return self.has_next_at(self.core.clock())
+
+    def has_next_at(self, now_ms: float) -> bool:
+        if self.token >= self.last_token or self.is_recalled:
+            return False
+        return now_ms < self.until_ms and now_ms < self.confirmed_ms + CONFIRMED_MS
 
     @property
     def may_be_taken(self) -> bool:
         """Whether the last confirmation is so old that another client may have stolen or broken the lock since."""
-        return self.lease is None or valid_until(self.lease.confirmed_ms, SETTLE_MS_MAX) <= self.core.clock()
+        return self.confirmed_ms + CONFIRMED_MS <= self.core.clock()
 
     def grant_next(self) -> int:
         """Pass the lock to its next user, and return that user's token. Check :attr:`has_next` first."""
@@ -113,15 +131,20 @@ class DelegatedHold(Hold):
         held = self.group.held
         lease = held.pop(self.token)
         self.token += 1
-        self._since_ms = self.core.clock()
+        now_ms = self._since_ms = self.core.clock()
         held[self.token] = lease
-        if self._since_ms > lease.renewed_ms + SETTLE_MS_MAX / 2:
-            lease.renew()  # Renew early, so that a lock in steady use never loses its right to grant.
+        # Renew early, so that a lock in steady use never loses its right to grant. A lease that its user does not renew
+        # must also stay close to its full TTL.
+        age_ms = now_ms - lease.renewed_ms
+        if age_ms > self.ttl_ms * RENEWED_SHARE or (
+            age_ms > CONFIRMED_MS / 2 and (not self.renews or now_ms - self.confirmed_ms > CONFIRMED_MS / 2)
+        ):
+            lease.renew()
         return self.token
 
     def keep(self, renews: bool) -> None:
-        """Set whether the lease is renewed from now on. The lease of an idle hold is not renewed."""
-        self.renews = renews
+        """End the idle period, in which the lease was not renewed, and set whether it is renewed from now on."""
+        self.renews, self.is_idle = renews, False
         lease = self.lease
         # An idle lease may be scheduled for its expiry. Usually it is still scheduled for renewal and need not move.
         if renews and lease is not None and lease.bucket > int(lease.renewal_ms) >> GRAIN_BITS:
@@ -138,6 +161,11 @@ class DelegatedHold(Hold):
     def is_kept(self) -> bool:
         # The group does not extend the lease of a recalled hold.
         return self.renews and not self.is_recalled
+
+    def query_ticket(self) -> None:
+        # For an idle hold only a recall matters, and one confirmation reports the recalls of thousands.
+        if not self.is_idle or self.confirmations is None or not self.confirmations.request():
+            super().query_ticket()
 
     def is_listed_as(self, row: HeldRow) -> bool:
         return row.token == self.token or row.token <= self.token <= row.last_token
@@ -191,11 +219,11 @@ class DelegatedHold(Hold):
 
     def save(self) -> SavedHold:
         saved = super().save()
-        saved.last_token, saved.is_recalled = self.last_token, self.is_recalled
+        saved.last_token, saved.is_recalled, saved.confirmed_ms = self.last_token, self.is_recalled, self.confirmed_ms
         return saved
 
     def resume(self, saved: SavedHold, waiter: Waiter, listener: Listener) -> None:
-        self.last_token = saved.last_token
+        self.last_token, self._resumed_ms = saved.last_token, saved.confirmed_ms
         super().resume(saved, waiter, listener)
         if saved.is_recalled:
             self.core.after(0.0, self._recall_again)

@@ -52,3 +52,5 @@ class SavedHold(Struct, array_like=True):
     last_token: int = 0
     """The last token of the range, if the hold is delegated."""
     is_recalled: bool = False
+    confirmed_ms: float = 0.0
+    """The time up to which a delegated hold is known not to have been recalled."""

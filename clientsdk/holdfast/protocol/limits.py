@@ -39,6 +39,8 @@ DELEGATED_TOKENS_MAX: Final = 4096
 """The most tokens in the range of one delegated hold."""
 DELEGATED_HOLDS_MAX: Final = 10_000
 """The most delegated holds per tenant in one group. Further holds are granted as ordinary ones."""
+RECALLS_LISTED_MAX: Final = 64
+"""The most recalled holds that the response to a KEEPALIVE without a lease lists."""
 SETTLE_MS_MAX: Final = 2_000
 """How long other callers wait for an agent to respond when its delegated lock is recalled.
 

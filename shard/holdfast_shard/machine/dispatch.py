@@ -183,6 +183,8 @@ class Dispatcher:
             on_behalf = lease if self._lock_table.level >= HARDENED else 0
             return self._release.release(client, slot, name, token, on_behalf)
         if kind == _KEEPALIVE:
+            if not lease and not options.session and self._lock_table.level >= HARDENED:
+                return self._leases.confirm(client)
             answer = self._leases.keepalive(client, lease, options.session, known_change=token, ttl=ttl)
             return self._leases.with_notes(client, options, answer) if options.session else answer
         if kind == _RENEW:

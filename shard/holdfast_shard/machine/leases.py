@@ -15,7 +15,9 @@ from holdfast.protocol.limits import (
     INCARNATION_BYTES,
     LEASES_PER_CLIENT_MAX,
     LOCKS_PER_SESSION_MAX,
+    RECALLS_LISTED_MAX,
     SESSION_ID_BYTES,
+    SETTLE_MS_MAX,
 )
 from holdfast.protocol.session_notes import OWN, later_note, pack_notes, unpack_notes
 
@@ -150,6 +152,17 @@ class Leases:
             self._lock_table.acknowledge(lease, known_change)
         status = OK if known_change == lease.change else CHANGED
         return (status, 0, lease.deadline - self._lock_table.clock, None)
+
+    def confirm(self, client: Client) -> Answer:
+        """List the client's delegated holds that have been recalled, which confirms all its others.
+
+        The detail is [the tenant's held locks, its quota share, the lease numbers of the recalled holds]. The status is
+        ``CHANGED`` if there are too many to list.
+        """
+        recalled = client.recalled or set()
+        if len(recalled) > RECALLS_LISTED_MAX:
+            return (CHANGED, 0, 0, None)
+        return (OK, 0, SETTLE_MS_MAX, [client.tenant.held, client.tenant.held_max, sorted(recalled)])
 
     def end(self, client: Client, lease_number: int, options: Options) -> Answer:
         """End the client's own lease, or end the session ``options.session`` regardless of which client opened it."""

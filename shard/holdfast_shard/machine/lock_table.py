@@ -194,8 +194,15 @@ class LockTable(LeaseTable):
         self.touch(lock)
         hold.answer_until = self.clock + SETTLE_MS_MAX
         del lock.tenant.delegated[hold]
+        lease.client.note_recall(lease.number)
         lock.tenant.work += 1
         self._emit(lease, EventKind.RECALL, hold.seq, lock.name, hold.token, 0, 0)
+
+    def _end_delegation(self, hold: DelegatedHold) -> None:
+        hold.lock.tenant.delegated.pop(hold, None)
+        recalled = hold.lease.client.recalled
+        if recalled:
+            recalled.discard(hold.lease.number)
 
     def unsettled(self, lock: Lock) -> DelegatedHold | None:
         """Return the lock's delegated hold if the group is still waiting to learn who uses it, otherwise None."""
@@ -213,7 +220,7 @@ class LockTable(LeaseTable):
         settled.asked, settled.flags, settled.metadata = hold.asked, hold.flags, metadata
         settled.caller = hold.caller
         lock.remove(hold)
-        lock.tenant.delegated.pop(hold, None)
+        self._end_delegation(hold)
         lock.add(settled)
         lease.attach(settled)
         self.show(lock)
@@ -269,7 +276,7 @@ class LockTable(LeaseTable):
                 self._remember_request(hold)
         lock.remove(hold)
         if isinstance(hold, DelegatedHold):
-            lock.tenant.delegated.pop(hold, None)
+            self._end_delegation(hold)
         if hold.uses_quota:
             lock.tenant.held -= 1
         elif isinstance(lease, Session):

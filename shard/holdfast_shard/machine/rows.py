@@ -192,7 +192,7 @@ class Client(Timed):
     at most 4,096 of them.
     """
 
-    __slots__ = ("answers", "caller", "ended", "leases", "number", "seen", "tenant", "watermark")
+    __slots__ = ("answers", "caller", "ended", "leases", "number", "recalled", "seen", "tenant", "watermark")
 
     def __init__(self, number: int, tenant: Tenant, seen: int) -> None:
         self.number = number
@@ -203,12 +203,20 @@ class Client(Timed):
         self.ended: dict[int, tuple[int, int, str]] = {}
         """The (time, reason, text) of each lease or ticket that ended although the client did not ask to end it. The
         key is the lease number or the ticket's sequence number."""
+        self.recalled: set[int] | None = None
+        """The lease numbers of the client's delegated holds that have been recalled. This is an index of the rows. It
+        is None until the first recall, because most clients never have one."""
         self.seen = seen
         """The time at which the client last sent an operation or had a lease removed."""
         self.caller = ""
         """The string that identifies the sender of the client's latest batch. It is kept so that the client's holds can
         share one string object. Not replicated."""
         self.bucket = None
+
+    def note_recall(self, lease_number: int) -> None:
+        if self.recalled is None:
+            self.recalled = set()
+        self.recalled.add(lease_number)
 
     def due_key(self) -> Key:
         return (self.seen + CLIENT_IDLE_MS, KIND_CLIENT, self.tenant.number, self.number, 0, "")

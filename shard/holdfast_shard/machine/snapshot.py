@@ -742,7 +742,9 @@ class _Import:
         if row.last_token:
             hold = DelegatedHold(lock, lease, row.seq, row.token, row.last_token, row.since)
             hold.answer_until = row.answer_until
-            if not hold.answer_until:
+            if hold.answer_until:
+                lease.client.note_recall(lease.number)
+            else:
                 self._delegated.append(hold)
         else:
             hold = Hold(lock, lease, row.seq, row.token, row.mode, row.permits, row.since)

@@ -112,6 +112,8 @@ def check_rows(machine: LockMachine) -> None:
             clients[client.tenant.number] = clients.get(client.tenant.number, 0) + 1
             assert 0 < client.number <= client.tenant.last_client
             assert all(seq >= client.watermark for seq in client.answers)
+            holds = [lease.only for lease in client.leases.values() if isinstance(lease.only, DelegatedHold)]
+            assert (client.recalled or set()) == {hold.lease.number for hold in holds if hold.answer_until}
             for lease in client.leases.values():
                 is_late = not lease.dead and lease.deadline <= lock_table.clock
                 assert not is_late or is_behind(lock_table, client.tenant), "what has run out is marked"

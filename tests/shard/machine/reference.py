@@ -242,8 +242,15 @@ class Reference(Book):
             part.incarnation = part.incarnation or asked.options.session[16:]
         return self._keepalive(client, replace(asked, lease=0, token=0))
 
+    def _confirm(self, client: Client) -> Answer:
+        recalled = sorted(hold.lease.number for hold in self.holds if hold.lease.client is client and hold.answer_until)
+        usage = [self.held(client.tenant), self.quota_share(client.tenant).held]
+        return (Status.OK, 0, 2_000, [*usage, recalled])
+
     def _keepalive(self, client: Client, asked: Asked) -> Answer:
         by_id = asked.options.session
+        if self.level >= 5 and not by_id and not asked.lease:
+            return self._confirm(client)
         lease = self.session(client.tenant, by_id) if by_id else self.lease(client, asked.lease)
         if lease is None or lease.dead or lease.revoked:
             return self._ended(client, asked.lease, lease)

@@ -13,6 +13,7 @@ from holdfast.protocol.limits import (
     DELEGATED_TOKENS_MAX,
     DELEGATED_TTL_MS_MAX,
     METADATA_BYTES_MAX,
+    RECALLS_LISTED_MAX,
     SETTLE_MS_MAX,
 )
 from holdfast_shard.machine import Control, LockMachine, build_entry
@@ -447,3 +448,25 @@ def test_snapshot_preserves_token_range_and_recall(cluster: Cluster, one: Client
     assert settle(one, first.token + 5).status == Status.OK
     allot(cluster, 2, 0)
     assert recalls(cluster) == [(one.number, "b", other.token)]
+
+
+# Confirming all of a client's holds.
+
+
+def test_keepalive_without_lease_lists_recalls_until_the_client_responds(one: Client, two: Client) -> None:
+    first, lease = delegated(one), one.seq
+    delegated(one, "b")
+    assert one.op(Kind.KEEPALIVE).detail[::2] == [2, []]
+    two.acquire("a")
+    assert one.op(Kind.KEEPALIVE).detail[2] == [lease]
+    assert two.op(Kind.KEEPALIVE).detail[2] == []
+    settle(one, first.token)
+    assert one.op(Kind.KEEPALIVE).detail[2] == []
+
+
+def test_keepalive_without_lease_confirms_nothing_if_there_are_too_many_recalls(one: Client, two: Client) -> None:
+    for number in range(RECALLS_LISTED_MAX + 1):
+        delegated(one, f"n{number}")
+        assert one.op(Kind.KEEPALIVE).status == Status.OK
+        two.acquire(f"n{number}")
+    assert one.op(Kind.KEEPALIVE).status == Status.CHANGED
