@@ -35,18 +35,6 @@ def test_reused_lock_is_granted_locally_to_any_process(machine: Machine) -> None
     assert (machine.upstream.granted, machine.upstream.granted_here) == (5, 3)
 
 
-def test_process_gets_its_response_before_the_agent_releases_the_lock_in_the_service(
-    machine: Machine, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """The agent then waits for the process's next request, so that it shares a batch with the release."""
-    wire = machine.process()
-    lock = held(wire)
-    answered: list[bool] = []
-    monkeypatch.setattr(machine.peer, "flush_soon", lambda: answered.append(wire.got[-1][0] == AgentMsg.DONE))
-    release(wire, A, lock.token)
-    assert answered == [True]
-
-
 def test_local_grant_is_not_valid_beyond_lease(machine: Machine) -> None:
     came_back(machine)
     machine.pass_time(1_500)

@@ -178,3 +178,21 @@ def test_most_grants_are_local_when_eight_processes_share_a_hundred_names(machin
             machine.settle()
         machine.world.pass_time(10)
     assert upstream.granted_here >= 0.8 * upstream.granted > 2_000
+
+
+def test_release_of_a_name_used_once_travels_with_the_next_acquire(machine):
+    machine.peer.register()
+    use_all(machine, [f"once/{number}" for number in range(100)], pause_ms=1)
+    machine.world.pass_time(50)
+    assert machine.world.counts()["held"] == 0
+    assert len(machine.world.copies) <= 110
+
+
+def test_waiting_release_is_sent_at_once_when_another_client_tries_the_lock(machine):
+    other = machine.world.peer().register()
+    use_all(machine, [A])
+    assert machine.world.counts()["held"] == 1
+    lock = other.lock(A)
+    lock.acquire()
+    machine.settle()
+    assert lock.believed

@@ -34,6 +34,11 @@ UNRENEWED_SHARE: Final = 0.95
 """Like ``VALID_SHARE``, but for an acquire with ``renew=False``, whose caller relies on getting the whole TTL."""
 RELEASED_SHARE: Final = 0.1
 """The fraction of the idle locks that is released at once when there are too many."""
+RELEASE_WITHIN_MS: Final = 50.0
+"""How long the release of a lock that cannot be reused waits to share a log entry with the next acquire in its group.
+
+Other clients hardly notice the delay, because the lock is still delegated, and a recall ends the wait.
+"""
 QUOTA_SHARE: Final = 0.75
 """The fraction of a tenant's quota share in a group above which the agent releases its idle locks there.
 
@@ -186,12 +191,14 @@ class IdleLocks:
     def add(self, hold: DelegatedHold) -> None:
         """Keep a lock for reuse after a process has released it. If it cannot be reused, release it in the service."""
         now_ms = self._core.clock()
-        if not hold.has_next_at(now_ms) or hold.name in self._awaited or not self.is_open:
+        if hold.name in self._awaited or not self.is_open:
             hold.release(None)
-            return
-        self._keep(hold, now_ms)
-        if len(self._holds) > self.limit:
-            self._release_oldest(int(self.limit * RELEASED_SHARE) + 1)
+        elif not hold.has_next_at(now_ms):
+            hold.release_lazily(RELEASE_WITHIN_MS)
+        else:
+            self._keep(hold, now_ms)
+            if len(self._holds) > self.limit:
+                self._release_oldest(int(self.limit * RELEASED_SHARE) + 1)
 
     def _keep(self, hold: DelegatedHold, now_ms: float) -> None:
         group = self._group_of(hold)

@@ -9,6 +9,7 @@ from math import inf
 from typing import Any, Final
 
 from holdfast.core.call import Call, LeaseAnswer, LeaseCall, Nobody
+from holdfast.core.confirmations import CONFIRMED_MS
 from holdfast.core.delegated import DelegatedHold
 from holdfast.core.lease import RENEWALS_PER_TTL
 from holdfast.core.lock import HELD, LOST
@@ -23,6 +24,7 @@ from holdfast.protocol.limits import DELEGATED_TTL_MS_MAX, ENDED_REASON_MS
 
 from .idle import UNRENEWED_SHARE
 from .key_client import DEFAULTS, Outlet, Reply, Settings, Upstream
+from .quiet import QuietGrants
 from .saved import SavedAdoptedLock, SavedOwnLock, SavedRelease, SavedReply
 
 __all__ = ["DEFAULTS", "DETACHED_MS", "AdoptedLock", "HeldLock", "Holder", "OwnLock", "Settings"]
@@ -50,6 +52,8 @@ class Holder:
         """The client for new requests. It changes when the key in the process's key file is replaced."""
         self.listeners: dict[Outlet, int] = {}
         """The connections that get loss notifications, each with the request number of its LISTEN."""
+        self.quiet: dict[Outlet, QuietGrants] = {}
+        """The connections that have asked for quiet grants."""
         self.asked: dict[int, OwnLock] = {}
         """The pending acquires, by id."""
         self.held: dict[tuple[str, int], HeldLock] = {}
@@ -245,13 +249,15 @@ class OwnLock(HeldLock):
     This object receives the result of the acquire and, after the grant, the notifications about the hold.
     """
 
-    __slots__ = ("hold", "id", "reply")
+    __slots__ = ("hold", "id", "quiet", "reply")
 
     def __init__(self, process: Holder, asked: Acquire, reply: Reply, hold: DelegatedHold) -> None:
         super().__init__(process, reply.upstream, asked.name, asked.max_hold_ms, asked.renews)
         self.id = asked.id
         self.reply = reply
         self.hold = hold
+        self.quiet: QuietGrants | None = None
+        """The quiet grants that this grant belongs to, if the process may release it without a response."""
 
     @staticmethod
     def acquire(process: Holder, asked: Acquire, reply: Reply) -> None:
@@ -283,7 +289,20 @@ class OwnLock(HeldLock):
         self.alive_ms = self.reply.arrived_ms
         if self.reply.span is not None:
             self.reply.span.end(token=self.token, local=True)
-        self.told_ms = self.reply.held(self.token, hold.until_ms)
+        self._send_grant()
+
+    def _send_grant(self) -> None:
+        hold, reply = self.hold, self.reply
+        quiet_until_ms: float | None = None
+        grants = self.process.quiet.get(reply.outlet)
+        if grants is not None:
+            quiet_until_ms = 0.0
+            if self.renews and hold.is_delegated and not hold.is_recalled:
+                if grants.is_ending:
+                    grants = self.process.quiet[reply.outlet] = QuietGrants(grants.attend)
+                # After this time the lock may be taken, which only the response to a release would show.
+                self.quiet, quiet_until_ms = grants, hold.confirmed_ms + CONFIRMED_MS
+        self.told_ms = reply.held(self.token, hold.until_ms, quiet_until_ms)
 
     # The hold's waiter.
 
@@ -301,7 +320,7 @@ class OwnLock(HeldLock):
             self.look(self.reply)
         else:
             self.alive_ms = self.upstream.core.now_ms
-            self.told_ms = self.reply.held(self.token, self.hold.until_ms)
+            self._send_grant()
 
     def set_exception(self, exception: BaseException, /) -> None:
         self._is_answered()
@@ -318,7 +337,14 @@ class OwnLock(HeldLock):
 
     def hold_recalled(self) -> None:
         self.upstream.idle.note_recall(self.name)
-        self.hold.settle()
+        if self.quiet is None:
+            self.hold.settle()
+        else:
+            self.quiet.end(self._settle_if_held)
+
+    def _settle_if_held(self) -> None:
+        if self.hold.state is HELD:
+            self.hold.settle()
 
     # The held lock.
 
@@ -363,6 +389,15 @@ class OwnLock(HeldLock):
             self.hold.trace = reply.trace
             self.hold.release(reply)
 
+    def release_quietly(self) -> None:
+        """Handle a QUIET_RELEASE. A lost lock is remembered, so that a RELEASE that follows still reports the loss."""
+        if not self.until_ms:
+            self.release_if_lost()
+        elif self.quiet is not None and not self.quiet.is_over:  # Otherwise the process has seen ATTEND.
+            del self.process.held[self.name, self.token]
+            if not self._release_locally():
+                self.hold.release(None)
+
     def _release_locally(self, reply: Reply | None = None) -> bool:
         """Release a delegated lock locally, and return whether that was possible.
 
@@ -374,7 +409,6 @@ class OwnLock(HeldLock):
         if reply is not None:
             if hold.may_be_taken:
                 return False  # Only the response to a release shows whether the process has lost the lock.
-            # Respond first, so that any release to the service shares a batch with the process's next request.
             reply.done_here()
         self.upstream.idle.add(hold)
         return True

@@ -162,6 +162,10 @@ class DelegatedHold(Hold):
         # The group does not extend the lease of a recalled hold.
         return self.renews and not self.is_recalled
 
+    @property
+    def _is_awaited(self) -> bool:
+        return self.is_recalled
+
     def query_ticket(self) -> None:
         # For an idle hold only a recall matters, and one confirmation reports the recalls of thousands.
         if not self.is_idle or self.confirmations is None or not self.confirmations.request():
