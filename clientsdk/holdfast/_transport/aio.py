@@ -98,9 +98,7 @@ class Link(Connector):
             if self._task is not None and self.loop.is_closed():
                 await self._move_to_running_loop(connect=self.core.connected and self.core.keeps_alive)
             async with asyncio.timeout(min(FAREWELL_S, self._timeout_s)):
-                if self.core.connected:
-                    self.core.release_all()
-                    await self._until_quiet()
+                await self._release_all()
                 self._end_core()
                 if self._connection is not None:
                     self._connection.close()

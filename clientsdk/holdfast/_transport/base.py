@@ -250,11 +250,19 @@ class Connector:
         self.core.release_renewed()
         await self._until_quiet()
 
-    async def _until_quiet(self) -> None:
+    async def _release_all(self) -> None:
+        """Release all locks within ``FAREWELL_S``. A client that has locks uses that time to reconnect if necessary."""
+        holds_locks = self.core.holds_locks
+        if self.core.connected or holds_locks:
+            self.core.release_all()
+            await self._until_quiet(awaits_connection=holds_locks)
+
+    async def _until_quiet(self, *, awaits_connection: bool = False) -> None:
         """Wait until the service has responded to all pending requests, but for at most ``FAREWELL_S``."""
-        self.core.flush_soon()
+        core = self.core
+        core.flush_soon()
         until_ms = self._clock_ms() + min(FAREWELL_S, self._timeout_s) * 1000
-        while self.core.connected and self.core.busy and self._clock_ms() < until_ms:
+        while (core.busy if core.connected else awaits_connection and not core.closed) and self._clock_ms() < until_ms:
             await self.pause(FAREWELL_LOOK_S)
 
     # Connecting.

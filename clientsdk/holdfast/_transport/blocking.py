@@ -432,9 +432,7 @@ class BlockingLink(Connector):
         if self.core.closed:
             return
         try:
-            if self.core.connected:
-                self.core.release_all()
-                await self._until_quiet()
+            await self._release_all()
         finally:
             self.end()
 
@@ -520,7 +518,7 @@ class BlockingLink(Connector):
     def _install(
         self, connection: BlockingConnection, welcome: Welcome, rest: list[tuple[int, int, int, bytes | None]]
     ) -> None:
-        if self.core.closing:
+        if self.core.closed:
             connection.close()
             return
         self._connection, self._is_dialing = connection, False

@@ -1,0 +1,46 @@
+"""A client that is closed just after its connection broke reconnects to release its locks."""
+
+import asyncio
+
+import pytest
+
+import holdfast
+import holdfast.sync
+from holdfast._transport import aio, base
+from tests.sdk.service import KEY
+from tests.support.polling import until
+
+
+@pytest.fixture(autouse=True)
+def long_farewell(monkeypatch):
+    for module in (aio, base):
+        monkeypatch.setattr(module, "FAREWELL_S", 30)
+
+
+@pytest.mark.parametrize("has_noticed", [False, True])
+async def test_close_after_a_reset_releases_the_locks(service, has_noticed):
+    client = await holdfast.connect(service.url, KEY)
+    await client.lock("plain", ttl=600).acquire()
+    await client.session(ttl=600).lock("in a session").acquire()
+    lost = asyncio.Event()
+    client.on_connection(lambda _: lost.set())
+    service.cut()
+    if has_noticed:
+        await lost.wait()
+    await client.close()
+    await until(lambda: (service.counts()["held"], service.counts()["sessions"]) == (0, 0))
+
+
+async def test_close_of_a_threaded_client_after_a_reset_releases_the_locks(service):
+    loop = asyncio.get_running_loop()
+
+    async def cut():
+        service.cut()
+
+    def run():
+        with holdfast.sync.connect(service.url, KEY) as client:
+            client.lock("plain", ttl=600).acquire()
+            asyncio.run_coroutine_threadsafe(cut(), loop).result()
+
+    await asyncio.to_thread(run)
+    await until(lambda: service.counts()["held"] == 0)
