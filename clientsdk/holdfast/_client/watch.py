@@ -26,6 +26,15 @@ class Watching:
         target = f"prefix={watch.target!r}" if watch.prefix else repr(watch.target)
         return f"<holdfast.Watching {target} {'open' if watch.lives else 'closed'}>"
 
+    @property
+    def is_complete(self) -> bool:
+        """Whether the initial state has arrived from every shard group, and every state that has arrived was yielded.
+
+        While this is false, a name that was not yielded may be in use, for example because its group is down.
+        """
+        watch = self._watch
+        return watch.lives and self._link.core.ready and not (watch.unread_groups or watch.changed)
+
     def __aiter__(self) -> Self:
         return self
 

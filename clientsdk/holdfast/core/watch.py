@@ -98,6 +98,11 @@ class Watch:
     def lives(self) -> bool:
         return self in self.core.watches
 
+    @property
+    def unread_groups(self) -> list[int]:
+        """The groups whose initial state has not been read yet."""
+        return [part.group for part in self._parts if not part.is_read]
+
     def take(self) -> LockView:
         """Remove and return the oldest entry of :attr:`changed`."""
         return self.changed.popitem(last=False)[1]
@@ -156,6 +161,7 @@ class _Part:
         self._watch = watch
         self._core = watch.core
         self.group = group
+        self.is_read = False
         self._request = 0
         self._reported: dict[str, bytes] = {}
         """The digest of the last reported state of each lock. A prefix watch drops a lock from here once it is free
@@ -243,6 +249,7 @@ class _Part:
     def read_one(self, reading: _Reading, view: LockView) -> None:
         if reading is self._reading:
             self._found(reading, [view])
+            self.is_read = True
             self._reading = None
 
     def read_page(self, reading: _Reading, page: LockPage) -> None:
@@ -257,6 +264,7 @@ class _Part:
             # A name that was reported earlier but is no longer listed has become free.
             for name in [name for name in self._reported if name not in reading.seen and name not in self._pushed]:
                 self._see(LockView(name, 0, 0, []))
+            self.is_read = True
             self._reading = None
 
     def _found(self, reading: _Reading, views: list[LockView]) -> None:

@@ -123,10 +123,12 @@ class WatchRequest(_message.Message):
     def __init__(self, name: _Optional[str] = ..., prefix: _Optional[str] = ...) -> None: ...
 
 class WatchResponse(_message.Message):
-    __slots__ = ("lock",)
+    __slots__ = ("lock", "missing_groups")
     LOCK_FIELD_NUMBER: _ClassVar[int]
+    MISSING_GROUPS_FIELD_NUMBER: _ClassVar[int]
     lock: _types_pb2.Lock
-    def __init__(self, lock: _Optional[_Union[_types_pb2.Lock, _Mapping]] = ...) -> None: ...
+    missing_groups: _containers.RepeatedScalarFieldContainer[int]
+    def __init__(self, lock: _Optional[_Union[_types_pb2.Lock, _Mapping]] = ..., missing_groups: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class ForceReleaseRequest(_message.Message):
     __slots__ = ("name", "token", "reason", "now", "request_id")

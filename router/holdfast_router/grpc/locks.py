@@ -13,6 +13,7 @@ from holdfast.v1 import locks_pb2 as pb
 
 from ..operations import Caller, Operations
 from ..operations import requests as op
+from ..operations.streams import Coverage
 from . import translation
 from .calls import request_of
 from .statuses import duration_of, message_of, reason_of, retry_after_ms, status_of
@@ -69,8 +70,11 @@ class LockService:
 
     async def watch(self, caller: Caller, message: pb.WatchRequest) -> AsyncIterator[pb.WatchResponse]:
         async with aclosing(await self._operations.watch(caller, translation.watch(message))) as shown:
-            async for lock in shown:
-                yield pb.WatchResponse(lock=translation.lock_of(lock))
+            async for item in shown:
+                if isinstance(item, Coverage):
+                    yield pb.WatchResponse(missing_groups=item.missing_groups)
+                else:
+                    yield pb.WatchResponse(lock=translation.lock_of(item))
 
     async def batch(self, caller: Caller, message: pb.BatchRequest) -> pb.BatchResponse:
         operations = translation.batch(message)

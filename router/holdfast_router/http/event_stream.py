@@ -10,6 +10,7 @@ import msgspec
 
 from ..operations.holdings import Holding, Lost
 from ..operations.requests import Grant, LockState
+from ..operations.streams import Coverage
 
 PATH: Final = "/v1/watch"
 MEDIA_TYPE: Final = "text/event-stream"
@@ -29,17 +30,18 @@ HELD_EVENTS: Final = (
 )
 
 
-async def shown(states: AsyncIterator[LockState]) -> AsyncGenerator[bytes, None]:
-    """Yield a ``lock`` event for each state, and heartbeat comments in between."""
+async def shown(states: AsyncIterator[LockState | Coverage]) -> AsyncGenerator[bytes, None]:
+    """Yield a ``lock`` or ``coverage`` event for each item, and heartbeat comments in between."""
     yield f"retry: {RECONNECT_MS}\n\n".encode()
-    coming: asyncio.Future[LockState] = asyncio.ensure_future(anext(states))
+    coming: asyncio.Future[LockState | Coverage] = asyncio.ensure_future(anext(states))
     try:
         while True:
             await asyncio.wait((coming,), timeout=PULSE_S)
             if not coming.done():
                 yield b":\n\n"
                 continue
-            yield event("lock", coming.result())
+            item = coming.result()
+            yield event("coverage" if isinstance(item, Coverage) else "lock", item)
             coming = asyncio.ensure_future(anext(states))
     finally:
         coming.cancel()
@@ -76,6 +78,7 @@ def described(lock_state: dict[str, str], example: dict[str, object], refused: d
             "description": "Each `lock` event carries a LockState. The stream starts with the current state and then "
             "reports every change. Changes in quick succession may be merged into one event. Under a prefix, a lock "
             "that becomes free is reported once as free. "
+            "A `coverage` event lists in `missing_groups` the shard groups that are down and not included yet. "
             "After you reconnect, discard the state from the earlier connection. A `problem` event ends the stream.",
             "tags": ["locks"],
             "parameters": [

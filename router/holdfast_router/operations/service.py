@@ -36,7 +36,7 @@ from .bulkheads import Bulkheads
 from .callers import Caller, uncancel
 from .error_statuses import problem_of
 from .holdings import Holding
-from .local_link import Links, Use, Uses
+from .local_link import Leaders, Links, Use, Uses
 from .locks import LockOperations
 from .request_limits import AdmissionGuard, is_read
 from .requests import (
@@ -125,8 +125,9 @@ class Operations:
         signer = TextSigner(secret)
         self._bulkheads = Bulkheads(groups, table, signer, self._admission, budgets)
         secrets = HoldSecrets(secret)
-        self._locks = LockOperations(self._core_of, self._holding_core_of, signer, secrets, lambda: groups.leaders)
-        self._sessions = SessionOperations(self._core_of, signer, longest_ttl_ms, lambda: groups.leaders)
+        self._leaders: Leaders = lambda: groups.leaders
+        self._locks = LockOperations(self._core_of, self._holding_core_of, signer, secrets, self._leaders)
+        self._sessions = SessionOperations(self._core_of, signer, longest_ttl_ms, self._leaders)
 
     def caller(self, key: str, address: str = "", request: bytes = b"") -> Caller:
         """Authenticate an API key and return its caller. Raises ``Unauthenticated`` or ``Forbidden``."""
@@ -213,7 +214,7 @@ class Operations:
     async def watch(self, caller: Caller, asked: Watch) -> Shown:
         """Start a watch. Starting it is charged as one read."""
         watch = await self._admitted(caller, asked, self._begin_watch)
-        return Shown(watch, partial(self._admission.told, caller.tenant))
+        return Shown(watch, partial(self._admission.told, caller.tenant), self._leaders)
 
     async def _begin_watch(self, caller: Caller, asked: Watch) -> CoreWatch:
         return begin_watch(self._core_of(caller.tenant), caller, asked)

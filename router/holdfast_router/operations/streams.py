@@ -4,6 +4,10 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
+from contextlib import suppress
+from typing import Final
+
+from msgspec import Struct
 
 from holdfast._util.arguments import prefix_of
 from holdfast.core.client import ClientCore
@@ -15,9 +19,19 @@ from holdfast.protocol.tenants import KeyRole
 
 from .callers import Caller
 from .holdings import LOOKS_PER_TTL, Holding, Lost
+from .local_link import Leaders
 from .requests import LockState, Watch, lock_state
 
 __all__ = ["LOOKS_PER_TTL", "Holding", "Lost", "Shown", "begin_watch"]  # Release 0.4.0 defined the first three here.
+
+COVERAGE_POLL_S: Final = 0.1
+"""The interval at which a new prefix watch checks the groups that it has not read yet."""
+
+
+class Coverage(Struct, frozen=True):
+    """A notice that a prefix watch lacks the locks of some groups, or no longer does."""
+
+    missing_groups: list[int]
 
 
 def begin_watch(core: ClientCore, caller: Caller, asked: Watch) -> CoreWatch:
@@ -35,28 +49,48 @@ def begin_watch(core: ClientCore, caller: Caller, asked: Watch) -> CoreWatch:
 class Shown:
     """An async iterator over the states of the watched locks, now and after each change. Rapid changes may be merged.
 
+    A prefix watch that cannot read a group because it is down also yields a :class:`Coverage`, and another one once it
+    has yielded that group's locks.
+
     The iterator never ends, so the caller must close it. It is a class because a generator that was never started
     cannot run its cleanup. Iterating raises the error that ended the watch: ``Forbidden``, or ``Overloaded`` if the
     tenant has too many watches.
     """
 
-    def __init__(self, watch: CoreWatch, told: Callable[[], None]) -> None:
+    def __init__(self, watch: CoreWatch, told: Callable[[], None], leaders: Leaders = dict) -> None:
         self._watch = watch
         self._told = told
+        self._leaders = leaders
+        self._missing: list[int] = []
 
     def __aiter__(self) -> Shown:
         return self
 
-    async def __anext__(self) -> LockState:
+    async def __anext__(self) -> LockState | Coverage:
         watch = self._watch
-        if not watch.changed:
+        while True:
+            unread = watch.unread_groups if watch.prefix else []
+            if watch.lives and (coverage := self._new_coverage(unread)):
+                return coverage
+            if watch.changed:
+                break
             waiter: asyncio.Future[None] = asyncio.get_running_loop().create_future()
             watch.wait(waiter)
-            await waiter
-        if not watch.changed:
-            raise StopAsyncIteration  # The watch was closed in the meantime.
+            with suppress(TimeoutError):
+                async with asyncio.timeout(COVERAGE_POLL_S if unread else None):
+                    await waiter
+                if not watch.changed:
+                    raise StopAsyncIteration  # The watch was closed in the meantime.
         self._told()
         return lock_state(watch.take())
+
+    def _new_coverage(self, unread: list[int]) -> Coverage | None:
+        leaders = self._leaders() if unread else {}
+        missing = [group for group in unread if group in self._missing or leaders.get(group) == 0]
+        if missing == self._missing or (self._watch.changed and set(missing) <= set(self._missing)):
+            return None
+        self._missing = missing
+        return Coverage(missing)
 
     def end(self) -> None:
         self._watch.end()
