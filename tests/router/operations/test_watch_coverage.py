@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import itertools
 
+import pytest
+
 import holdfast
 from holdfast.core.watch import _Part
 from holdfast_router.operations.requests import Acquire, Watch
@@ -12,6 +14,7 @@ from tests.router.routers import Node
 from tests.support.polling import until
 
 
+@pytest.mark.long
 async def test_prefix_watch_is_incomplete_until_it_has_shown_the_locks_of_every_group(tmp_path, monkeypatch):
     node = Node(tmp_path / "cluster", 2)
     router = await node.router()
