@@ -12,11 +12,13 @@ import msgspec
 
 import holdfast.sync
 from holdfast.cluster import LocalCluster
+from holdfast.protocol.agent import IDLE_LOCKS
 from loadtests.harness.cpu import CpuMeter
 from loadtests.harness.local_agent import local_agent
 from loadtests.harness.spread import Spread
 
 from .holders import HoldersFailed
+from .idle_locks import IdleLocks, idle_locks
 from .sessions import RENEWALS_PER_TTL
 
 RESPONSE_TIMEOUT_S = 120.0
@@ -41,6 +43,7 @@ class BehindAgent(msgspec.Struct, frozen=True):
     holding: dict[str, float]
     still_held: int
     next_ms: list[float]
+    reused: IdleLocks
 
     @property
     def line(self) -> str:
@@ -53,7 +56,7 @@ class BehindAgent(msgspec.Struct, frozen=True):
         if took := Spread.of(self.next_ms):
             line += f"; from kill -9 to the next holder: median {took.median:.1f} ms, max {took.max:.1f} ms"
             line += f" of {len(self.next_ms)}"
-        return line
+        return f"{line}\n{self.reused.line}"
 
 
 def _hold(line: Connection, url: str, api_key: str, names: Sequence[str], ttl_s: float) -> None:
@@ -120,7 +123,7 @@ def _next_ms(client: holdfast.sync.Client, url: str, api_key: str, name: str, tt
 
 
 def behind_agent(
-    cluster: LocalCluster, processes: int, locks: int, ttl_s: float, seconds: float, kills: int
+    cluster: LocalCluster, processes: int, locks: int, ttl_s: float, seconds: float, kills: int, idle: int = IDLE_LOCKS
 ) -> BehindAgent:
     """Run the measurement. Renewals come in bursts, so ``seconds`` should be a multiple of a third of the TTL."""
     key, settle_s = cluster.api_key, ttl_s / RENEWALS_PER_TTL
@@ -135,4 +138,4 @@ def behind_agent(
         with holdfast.sync.connect(cluster.url, key) as client:
             next_ms = [_next_ms(client, url, key, f"killed/{number}", ttl_s) for number in range(kills)]
         still_held = sum(holder.still_held() for holder in holders)
-    return BehindAgent(processes, locks, ttl_s, seconds, empty, holding, still_held, next_ms)
+    return BehindAgent(processes, locks, ttl_s, seconds, empty, holding, still_held, next_ms, idle_locks(cluster, idle))

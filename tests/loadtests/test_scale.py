@@ -66,12 +66,14 @@ def test_sessions_are_kept_alive(cluster: LocalCluster) -> None:
 
 def test_agent_keeps_locks_of_idle_processes_and_releases_those_of_killed_ones() -> None:
     with LocalCluster(shape=Shape(1, 1, 1)) as cluster:
-        seen = behind_agent(cluster, processes=3, locks=2, ttl_s=2.0, seconds=0.7, kills=2)
+        seen = behind_agent(cluster, processes=3, locks=2, ttl_s=2.0, seconds=0.7, kills=2, idle=50)
     assert seen.still_held == 6
     assert all(seen.holding[part] > 0 for part in ("router", "nodes", "agent")), "even below a clock tick"
     assert len(seen.next_ms) == 2
     assert all(0 < took_ms < 1300 for took_ms in seen.next_ms), "sooner than a lease can expire"
     assert "6 still held; from kill -9" in seen.line
+    assert 0 < seen.reused.idle <= 50
+    assert 0 < seen.reused.full_mb < 100
 
 
 def test_leases_of_a_killed_holder_expire_within_the_observed_second(

@@ -10,7 +10,6 @@ from __future__ import annotations
 
 from collections import OrderedDict
 from functools import partial
-from itertools import islice
 from math import inf
 from typing import Final, TypeVar
 
@@ -248,7 +247,7 @@ class IdleLocks:
 
     def release_in(self, group: IdleGroup, number: int) -> None:
         """Release the locks that have been idle longest in one shard group."""
-        for name in [*islice((name for name, idle in self._holds.items() if idle.group is group), number)]:
+        for name in [name for name, idle in self._holds.items() if idle.group is group][:number]:
             self.release(name)
 
     def close(self) -> None:
