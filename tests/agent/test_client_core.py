@@ -25,6 +25,8 @@ TTL_MS, TIMEOUT_MS, TICK_MS = 9_000, 5_000, 50
 
 
 class Socket:
+    calm = None
+
     def __init__(self, program, on_lost):
         self.program, self.on_lost = program, on_lost
         self.agent, self.process = program.agent, None

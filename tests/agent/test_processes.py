@@ -21,7 +21,7 @@ import pytest
 import holdfast
 import holdfast.sync
 from holdfast.agent.callers import SO_PEERPIDFD
-from holdfast.agent.server import UNSENT_BYTES_MAX
+from holdfast.agent.connection import UNSENT_BYTES_MAX
 from holdfast.cluster import LocalCluster
 from holdfast.errors import LockLost, LockTimeout, Throttled, Unauthenticated
 from holdfast.protocol.agent import Acquire, AgentMsg, ClaimedHold, decode_held

@@ -30,7 +30,7 @@ from holdfast.errors import (
     Unauthenticated,
     Unavailable,
 )
-from holdfast.protocol.agent import AgentMsg, Held, decode_held
+from holdfast.protocol.agent import AgentMsg, Held, decode_granted
 from holdfast.protocol.frames import Reason, encode
 from holdfast.protocol.messages import Msg, Welcome
 from holdfast.protocol.stream import Splitter, pack
@@ -286,9 +286,9 @@ def test_grant_read_after_its_deadline_is_not_relied_on(
     def read_late(body: bytes) -> Held:
         agent.process.send_signal(signal.SIGSTOP)
         with operator.lock("late/1", wait=LONG_S):
-            return decode_held(body)
+            return decode_granted(body)
 
-    monkeypatch.setattr("holdfast.core.agent_hold.decode_held", read_late)
+    monkeypatch.setattr("holdfast.core.agent_hold.decode_granted", read_late)
     with holdfast.sync.connect(url_of(agent), agent.key) as client:
         lock = client.lock("late/1", ttl=0.3)
         try:

@@ -5,7 +5,7 @@ from __future__ import annotations
 
 import asyncio
 import errno
-from functools import partial
+from collections import deque
 from math import inf
 from typing import TYPE_CHECKING
 
@@ -22,6 +22,9 @@ from tests.simulation.processes import TIMEOUT_S
 if TYPE_CHECKING:
     from tests.simulation.agents import Machine
 
+UNREAD_S = (0.0, 0.0, 0.002, 0.02, 0.1)
+"""The times for which a busy agent may leave a message without a response unread."""
+
 
 class SimulatedSocket:
     """Both ends of a connection: the client's ``Connection`` and the agent's ``Outlet``."""
@@ -36,6 +39,12 @@ class SimulatedSocket:
         self._is_reset = self._is_closed = False
         self.has_sent = False
         self.used_ms = 0.0
+        self.calm = 0
+        self._has_attend = False
+        """Whether an ATTEND is unread. A blocking client reads only during its requests and checks."""
+        self._in_flight = 0
+        self._requests = deque()
+        """The messages that the agent has not read yet."""
         machine.sockets[self] = None
 
     # The client's end.
@@ -46,7 +55,8 @@ class SimulatedSocket:
             raise BrokenPipeError(errno.EPIPE, "broken pipe")
         self._number += 1
         self._response = self._loop.create_future()
-        self._machine.deliver(partial(self._request, kind, self._number, body))
+        self._requests.append((kind, self._number, body))
+        self._machine.deliver(self._read)
         while not self._response.done():
             left_ms = until_ms - self._machine.process.boottime_ms()
             if left_ms <= 0:
@@ -55,10 +65,28 @@ class SimulatedSocket:
         if self._response.result() is None:
             raise ConnectionResetError(errno.ECONNRESET, "the agent closed the connection")
         kind, body = self._response.result()
+        self._read_attend()
+        self.calm += kind not in (AgentMsg.HELD, AgentMsg.DONE)
         return error_of(decode_lock_refusal(body)) if kind == Msg.REFUSED else body
+
+    def post(self, kind, body):
+        machine = self._machine
+        if self not in machine.sockets:
+            raise BrokenPipeError(errno.EPIPE, "broken pipe")
+        self._requests.append((kind, 0, body))
+        self._loop.call_later(machine.delays.choice(UNREAD_S), machine.deliver, self._read)
+        is_calm = not (self._has_attend or self._in_flight)
+        if kind == AgentMsg.QUIET_RELEASE:
+            machine.watch.world.count("state: released quietly" if is_calm else "state: quiet release was repeated")
+        return is_calm
+
+    def _read_attend(self):
+        self.calm += self._has_attend
+        self._has_attend = False
 
     def read_losses(self):
         """Report the agent's end. Losses are processed as they arrive."""
+        self._read_attend()
         if self._is_reset:
             raise ConnectionResetError(errno.ECONNRESET, "the agent closed the connection")
 
@@ -77,9 +105,11 @@ class SimulatedSocket:
         self._is_closed = True
 
     def _receive(self, kind, number, body):
+        self._in_flight -= 1
         if self._is_closed:
             return
         if kind == AgentMsg.LOST:
+            self.calm += 1
             self._on_lost(decode_lost(body))
         elif number == self._number and not self._response.done():
             self._response.set_result((kind, body))
@@ -92,7 +122,23 @@ class SimulatedSocket:
     # The agent's end.
 
     def send(self, kind, group, request, body):
+        self._in_flight += 1
         self._loop.call_soon(self._receive, kind, request, body)
+
+    def attend(self, then):
+        def write():
+            self._has_attend = True
+            self._loop.call_soon(read)
+
+        def read():
+            self._read()
+            then()
+
+        self._loop.call_soon(write)
+
+    def _read(self):
+        while self._requests:
+            self._request(*self._requests.popleft())
 
     def reset(self):
         """End the connection. The client still reads what the agent has sent."""
@@ -114,6 +160,7 @@ class SimulatedSocket:
             machine.agent.processes[self.identity].message(self, kind, number, body)
 
     def _disconnected(self):
+        self._read()
         self._machine.sockets.pop(self, None)
         process = self._machine.agent.processes.get(self.identity)
         if process is not None:

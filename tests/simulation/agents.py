@@ -76,6 +76,7 @@ class Machine:
         self._inbox: deque[Callable[[], None]] = deque()
         self.is_listening = False
         self.runs = 0
+        self.delays = self.watch.world.stream(f"sockets of {process.name}")
         self.is_up = asyncio.Event()
         self.agent: Agent
         self.link: KeyLink
@@ -123,6 +124,11 @@ class Machine:
 
         link._message = message  # not of its core, which may be compiled
 
+    def _new_agent(self, instance: str) -> Agent:
+        agent = Agent(instance)
+        agent.attend_of = lambda socket: socket.attend if self.is_up.is_set() else None
+        return agent
+
     async def _ready(self) -> None:
         while not self.link.core.ready:
             try:
@@ -133,7 +139,7 @@ class Machine:
     async def start(self) -> None:
         self.link = self._make_link()
         await self._ready()
-        self.agent = Agent(f"{self.process.name} {self.runs}")
+        self.agent = self._new_agent(f"{self.process.name} {self.runs}")
         self.is_listening = True
         self._go_on()
 
@@ -202,6 +208,9 @@ class Machine:
         if not self.is_up.is_set():
             return
         self.is_up.clear()  # nobody is heard
+        for process in self.agent.processes.values():
+            for grants in process.stop_quiet_grants():
+                grants.end(lambda: None)  # This finishes before the first check below.
         for _ in range(SETTLE_LOOKS):
             await asyncio.sleep(SETTLE_S)
             processes = [*self.agent.processes.values()]
@@ -216,7 +225,7 @@ class Machine:
         self.link = self._make_link()
         self.link.start()
         self.link.upstream.resume(decode(key, type=SavedKey))
-        self.agent = Agent(self.agent.instance)
+        self.agent = self._new_agent(self.agent.instance)
         for before, state in zip(processes, saved, strict=True):
             after = self.agent.process(before.key, self.link.upstream, end_is_seen=True)
             after.resume(decode(state, type=SavedProcess), [*before.outlets])

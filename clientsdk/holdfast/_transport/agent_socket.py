@@ -16,12 +16,17 @@ from holdfast.core.runtime import REQUEST_MAX
 from holdfast.errors import HoldfastError
 from holdfast.protocol.agent import AgentMsg, Lost, decode_lock_refusal, decode_lost
 from holdfast.protocol.messages import Msg
-from holdfast.protocol.stream import Splitter, open_socket, pack
+from holdfast.protocol.stream import HEADER_BYTES, Splitter, open_socket, pack
 
 SILENCE_S: Final = 4.0
 """How long the client waits for a response before it pings a silent agent, and then how long it waits for the pong."""
 
 _RECEIVED_BYTES: Final = 65_536
+_RESPONSE_BYTES: Final = 256
+"""The size of the first read. It fits a HELD, and is small enough for Python's fast allocator."""
+_FIRST_WAIT_MS: Final = 200
+_HEADER: Final = struct.Struct("<IBHI")
+_USUAL: Final = (int(AgentMsg.HELD), int(AgentMsg.DONE))
 _DONTWAIT: Final = int(socket.MSG_DONTWAIT)
 _LOST: Final = int(AgentMsg.LOST)
 _REFUSED: Final = int(Msg.REFUSED)
@@ -33,8 +38,6 @@ class AgentConnection:
     def __init__(self, path: str, limit_s: float, on_lost: Callable[[Lost], None]) -> None:
         self._stream = open_socket(path, 0, limit_s)
         self._stream.setblocking(True)
-        silence = struct.pack("@ll", int(SILENCE_S), int(SILENCE_S % 1 * 1e6))
-        self._stream.setsockopt(socket.SOL_SOCKET, socket.SO_RCVTIMEO, silence)
         self._readable = select.poll()
         self._readable.register(self._stream, select.POLLIN)
         self._splitter = Splitter()
@@ -42,31 +45,37 @@ class AgentConnection:
         self._number = 0
         self.has_sent = False
         self.used_ms = 0.0
+        self.calm = 0
 
     async def exchange(self, kind: int, body: bytes, until_ms: float, limit_ms: float = 0.0) -> bytes | HoldfastError:
-        self._number = self._number % REQUEST_MAX + 1
+        number = self._number = self._number % REQUEST_MAX + 1
         self.has_sent = False
-        self._send(pack(kind, 0, self._number, body), until_ms)
+        self._send(_HEADER.pack(len(body), kind, 0, number) + body, until_ms)
         self.has_sent = True
         answer, is_pinged = None, False
-        if limit_ms > SILENCE_S * 1000:
-            # This is the usual case, and needs one system call fewer than the loop below.
-            try:
-                answer = self._receive(self._number, 0)
-            except BlockingIOError:
-                is_pinged = True
-                self._send(pack(Msg.PING, 0, 0, b""), until_ms)
+        # Wait in poll, because Linux also wakes a thread that waits in recv when the agent reads the request.
+        if limit_ms > _FIRST_WAIT_MS and self._readable.poll(_FIRST_WAIT_MS):
+            data = self._stream.recv(_RESPONSE_BYTES, _DONTWAIT)
+            if len(data) >= HEADER_BYTES and not self._splitter.unfinished:
+                size, kind, _, request = _HEADER.unpack_from(data)
+                if request == number and size == len(data) - HEADER_BYTES and kind in _USUAL:
+                    return data[HEADER_BYTES:]  # The usual case: the response and nothing else.
+            answer = self._handle(number, data)
         while answer is None:
             left_ms = until_ms - boottime_ms()
             if self._readable.poll(max(min(left_ms, SILENCE_S * 1000), 0.0)):
                 is_pinged = False
-                answer = self._receive(self._number)
+                answer = self._receive(number)
             elif left_ms <= 0 or is_pinged:
                 raise TimeoutError(errno.ETIMEDOUT, "timed out waiting for a response")
             elif left_ms > SILENCE_S * 1000:
                 is_pinged = True
                 self._send(pack(Msg.PING, 0, 0, b""), until_ms)
         return error_of(decode_lock_refusal(answer[1])) if answer[0] == _REFUSED else answer[1]
+
+    def post(self, kind: int, body: bytes) -> bool:
+        self._send(_HEADER.pack(len(body), kind, 0, 0) + body, 0.0)
+        return not self._readable.poll(0)
 
     def _send(self, data: bytes, until_ms: float) -> None:
         while True:
@@ -80,24 +89,26 @@ class AgentConnection:
             if not data:
                 return
 
-    def _receive(self, number: int, flags: int = _DONTWAIT) -> tuple[int, bytes] | None:
-        """Read from the socket once, and return the response to request ``number`` if it has arrived.
+    def _receive(self, number: int) -> tuple[int, bytes] | None:
+        """Read from the socket once, and return the response to request ``number`` if it has arrived."""
+        return self._handle(number, self._stream.recv(_RECEIVED_BYTES, _DONTWAIT))
 
-        With ``flags`` set to 0, the read blocks for up to ``SILENCE_S``.
-        """
-        data = self._stream.recv(_RECEIVED_BYTES, flags)
+    def _handle(self, number: int, data: bytes) -> tuple[int, bytes] | None:
         if not data:
             raise ConnectionResetError(errno.ECONNRESET, "the agent closed the connection")
         answer = None
         for kind, _, request, body in self._splitter.feed(data):
+            if request != number or kind not in _USUAL:
+                self.calm += 1
             if kind == _LOST:
                 self._on_lost(decode_lost(body or b""))
             elif request == number:
                 answer = kind, body or b""
+        self.calm += self._splitter.unfinished
         return answer
 
     def read_losses(self) -> None:
-        with contextlib.suppress(BlockingIOError):
+        if self._readable.poll(0):
             self._receive(0)
 
     async def listen(self) -> None:

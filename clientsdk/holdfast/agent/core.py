@@ -60,6 +60,7 @@ from holdfast.protocol.names import check_name
 from .key_client import Outlet, Reply, Upstream
 from .locks import DETACHED_MS, AdoptedLock, HeldLock, Holder, OwnLock
 from .pending import PendingByGroup
+from .quiet import Attend, QuietGrants
 from .reads import get
 from .saved import SavedProcess
 from .tracing import Tracer, context_in, with_hop
@@ -74,6 +75,8 @@ SWEEP_MS: Final = 1_000.0
 """The interval at which :meth:`Agent.sweep` must be called."""
 
 _DONE = int(AgentMsg.DONE)
+_QUIET_RELEASE: Final = int(AgentMsg.QUIET_RELEASE)
+_PING: Final = int(Msg.PING)
 
 
 class _Gathering(Nobody):
@@ -204,6 +207,7 @@ class Process(Holder):
                     held.may_be_unknown = True
         self.outlets.pop(outlet, None)
         self.listeners.pop(outlet, None)
+        self.quiet.pop(outlet, None)
         for lock in [lock for lock in self.asked.values() if lock.reply.outlet is outlet]:
             del self.asked[lock.id]
             lock.cancel()
@@ -243,6 +247,12 @@ class Process(Holder):
         for lock in held:
             lock.abandon()
         self._agent.forget(self)
+
+    def stop_quiet_grants(self) -> list[QuietGrants]:
+        """Make no more quiet grants, and return the current ones. End them before a reload or shutdown."""
+        grants = [*self.quiet.values()]
+        self.quiet.clear()
+        return grants
 
     def leave(self) -> None:
         """Prepare for the agent's shutdown. The process keeps its locks and reclaims them from the next agent."""
@@ -316,10 +326,13 @@ class Process(Holder):
 
     def message(self, outlet: Outlet, kind: int, request: int, body: bytes | None) -> None:
         """Handle a message from the process. ``body`` is None if the message was too large."""
+        if kind == _QUIET_RELEASE:
+            self._release_quietly(body or b"")
+            return
         reply = Reply(outlet, request, self.upstream)
         self._latest[outlet] = request
         try:
-            if kind == Msg.PING:
+            if kind == _PING:
                 outlet.send(Msg.PONG, 0, request, b"")
             elif kind not in self._handlers:
                 raise BadMessage(f"the agent does not accept messages of kind {kind} from a process")
@@ -367,6 +380,15 @@ class Process(Holder):
             self._trace("release", asked.name, asked.traced, reply)
         del self.held[asked.name, asked.token]
         lock.release(reply)
+
+    def _release_quietly(self, body: bytes) -> None:
+        try:
+            asked = decode_release(body)
+        except UNREADABLE:
+            return  # This message never gets a response.
+        lock = self.held.get((asked.name, asked.token))
+        if isinstance(lock, OwnLock):
+            lock.release_quietly()
 
     def _held(self, asked: Release | Look) -> HeldLock:
         lock = self.held.get((asked.name, asked.token))
@@ -419,6 +441,8 @@ class Process(Holder):
         if body:
             asked = decode_listen(body)
             self.hands_over, self._reconnects = asked.hands_over, asked.reconnects
+            if asked.quiet and reply.outlet not in self.quiet and (attend := self._agent.attend_of(reply.outlet)):
+                self.quiet[reply.outlet] = QuietGrants(attend)
         reply.outlet.send(_DONE, 0, reply.number, b"")
         self.listeners[reply.outlet] = reply.number
         for lock in self.held.values():
@@ -441,6 +465,7 @@ class Process(Holder):
         reclaiming = _Reclaiming(reply, locks, is_partial=claim.partial)
         for lock in locks:
             if lock is not None:
+                lock.may_be_unknown = False
                 if not claim.passive:
                     lock.alive_ms = reply.arrived_ms
                 if lock.until_ms and lock.in_doubt and not lock.is_released:
@@ -467,6 +492,8 @@ class Agent:
         self.processes: dict[Hashable, Process] = {}
         self.tracer: Tracer | None = None
         self.on_forgotten: Callable[[Process], None] = lambda process: None
+        self.attend_of: Callable[[Outlet], Attend | None] = lambda outlet: None
+        """Returns the function that ends the quiet grants of a connection, or None if it must not get any now."""
 
     def process(self, key: Hashable, upstream: Upstream, *, end_is_seen: bool) -> Process:
         """Find or create the process identified by ``key``.

@@ -41,21 +41,19 @@ from holdfast.protocol.limits import (
     PROTOCOL_VERSION,
 )
 from holdfast.protocol.messages import Hello, Msg, Role, Welcome, decode_hello, decode_refusal
-from holdfast.protocol.stream import HEADER_BYTES, Connection, Splitter, pack
+from holdfast.protocol.stream import HEADER_BYTES, Splitter, pack
 from holdfast.protocol.tls import ClientTls, trust_of
 from holdfast.servers.connections import HELLO_TIMEOUT_S, Acceptor, AddressLimit, FailedLogins
 
 from .callers import Caller, CallerEnded, caller_of, is_memory_gone, memory_of, pidfd_of
+from .connection import REQUEST_BYTES_MAX, ProcessConnection
 from .core import SWEEP_MS, Agent, Process
-from .key_client import DEFAULTS, Settings
+from .key_client import DEFAULTS, Outlet, Settings
+from .quiet import Attend
 from .saved import SavedAgent, SavedCaller, SavedConnection
 from .tunnel import End, Routers
 from .upstream import KeyLink
 
-REQUEST_BYTES_MAX: Final = 1 << 20
-"""The size limit for a message from a process. It is large enough for a CLAIM of ``CLAIMS_MAX`` locks."""
-UNSENT_BYTES_MAX: Final = 4 << 20
-"""The limit on unsent data for a process that is not reading. Above it, the connection is closed."""
 IDENTITY_CHARS_MAX: Final = 64
 KEYS_MAX: Final = 1_000
 """The maximum number of API keys in use at a time. Each has its own router connection."""
@@ -119,6 +117,7 @@ class AgentServer:
         self.is_paused = False
         self.agent = Agent(secrets.token_hex(8))
         self.agent.on_forgotten = self._forgotten
+        self.agent.attend_of = self._attend_of
 
     def serve(self, listening: list[socket.socket]) -> None:
         self.accept_from(listening)
@@ -138,6 +137,23 @@ class AgentServer:
         if self._key_files and not self.is_paused:
             self._follow_key_files()
 
+    # Quiet grants.
+
+    def _attend_of(self, outlet: Outlet) -> Attend | None:
+        if self.is_paused or self.is_closing:
+            return None
+        return lambda then: self._spawn(cast(ProcessConnection, outlet).attend(then))
+
+    async def _end_quiet_grants(self) -> None:
+        """Wait until no process can release a lock without the agent noticing. Processes must then ask again."""
+        ended = []
+        for process in [*self.agent.processes.values()]:
+            for grants in process.stop_quiet_grants():
+                ended.append(asyncio.Event())
+                grants.end(ended[-1].set)
+        for event in ended:
+            await event.wait()
+
     # Reloading. The next run takes over everything except tunnels, whose SDKs reconnect.
 
     async def settle(self, seconds: float) -> bool:
@@ -146,6 +162,7 @@ class AgentServer:
         self._acceptor.pause()
         for connection in self._connections:
             connection.update_flow_control()
+        await self._end_quiet_grants()
         began = self._loop.time()
         while True:
             await asyncio.sleep(SETTLE_LOOK_S)
@@ -247,6 +264,7 @@ class AgentServer:
         self.is_closing = True
         self._acceptor.close()
         self._sweep.cancel()
+        await self._end_quiet_grants()
         for process in [*self.agent.processes.values()]:
             process.leave()
         for link in self._links.values():
@@ -646,56 +664,3 @@ class Door(asyncio.Protocol):
         self._timer.cancel()
         if self._has_entered:
             self._server.leave(self.caller)
-
-
-class ProcessConnection:
-    """An authenticated connection of a process."""
-
-    def __init__(self, server: AgentServer, caller: Caller, process: Process | None, link: KeyLink) -> None:
-        """Create the connection. If ``process`` is None, set it later; messages are buffered until
-        :meth:`replay_buffered`."""
-        self._server = server
-        self._held_back: list[tuple[int, int, bytes | None]] | None = None if process is not None else []
-        self.process = process
-        self.link = link
-        self.caller = caller
-        self.stream = Connection(
-            self._message, self._closed, body_bytes_max=REQUEST_BYTES_MAX, unsent_bytes_max=UNSENT_BYTES_MAX,
-            on_flow=lambda stream: self.update_flow_control(), patient=False,
-        )  # fmt: skip
-
-    def send(self, kind: int, group: int, request: int, body: bytes) -> None:
-        self.link.gathering.answered(self)
-        self.stream.send(kind, group, request, body)
-
-    def update_flow_control(self) -> None:
-        """Stop reading while the process is not reading its responses or the agent is paused, and resume otherwise."""
-        transport = self.stream.transport
-        if transport is not None and not self.stream.closed:
-            (transport.pause_reading if self.stream.paused or self._server.is_paused else transport.resume_reading)()
-
-    def _message(self, stream: Connection, kind: int, group: int, request: int, body: bytes | None) -> None:
-        if self._held_back is not None:
-            self._held_back.append((kind, request, body))
-        elif not self._server.is_closing:
-            assert self.process is not None
-            self.link.gathering.asked(self)
-            self.process.message(self, kind, request, body)
-
-    def replay_buffered(self) -> None:
-        held_back, self._held_back = self._held_back or (), None
-        for kind, request, body in held_back:
-            self._message(self.stream, kind, 0, request, body)
-
-    def save(self) -> SavedConnection:
-        assert self.stream.transport is not None
-        descriptor = self.stream.transport.get_extra_info("socket").fileno()
-        return SavedConnection(descriptor, self.stream.unfinished or b"")
-
-    def _closed(self, stream: Connection, error: Exception | None) -> None:
-        if self.process is not None:
-            self.link.gathering.asked(self)
-            # Linux reports a ConnectionError if the peer closed its socket with data unread.
-            self.process.disconnected(self, unread=isinstance(error, ConnectionError))
-            self._server.notice_exec(self.process)
-        self._server.disconnected(self)

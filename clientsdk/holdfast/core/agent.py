@@ -32,7 +32,7 @@ from holdfast.protocol.agent import AgentMsg, Claim, Lost, Release, decode_claim
 from holdfast.protocol.frames import Options, Reason, encode
 
 from .agent_hold import LOOK_LIMIT_MS, AgentHold
-from .agent_pool import READ_MS, RETRY_MS, RETRY_MS_MAX, AgentPool, Connection, Dialer, NotHeard, Releasing, Step
+from .agent_pool import READ_MS, RETRY_MS, RETRY_MS_MAX, AgentPool, Connection, Dialer, NotHeard, Releasing, Step, Way
 from .client import LOOK_MS
 from .clocks import JUMP_MS, Clocks
 from .lock import HELD, LOST
@@ -184,13 +184,15 @@ class AgentCore:
 
     # Requests.
 
-    def request(self, kind: int, body: bytes, now_ms: float, limit_ms: float) -> Awaitable[bytes | HoldfastError]:
+    def request(
+        self, kind: int, body: bytes, now_ms: float, limit_ms: float, way: Way | None = None
+    ) -> Awaitable[bytes | HoldfastError]:
         """Send a request, unless the client is closing. See :meth:`AgentPool.request`."""
         if self.closing or self._owner != self._process[0]:
             return _closed()
         if now_ms > self._checked_ms + LOOK_MS:
             self.check_clocks()
-        return self.pool.request(kind, body, now_ms, limit_ms)
+        return self.pool.request(kind, body, now_ms, limit_ms, None, way)
 
     async def send_reliably(
         self, kind: int, body: bytes, limit_ms: float, hold: Releasing | None = None

@@ -19,11 +19,11 @@ from weakref import WeakValueDictionary
 from msgspec.structs import astuple
 
 from holdfast.errors import ClientClosed, HoldfastError, LockLost, LockTimeout, NotHeld, OutcomeUnknown, Unavailable
-from holdfast.protocol.agent import Acquire, AgentMsg, ClaimedHold, Look, Release, decode_held
+from holdfast.protocol.agent import Acquire, AgentMsg, ClaimedHold, Look, Release, decode_granted, decode_held
 from holdfast.protocol.frames import Options, Reason, encode
 from holdfast.protocol.limits import WAIT_MS_MAX
 
-from .agent_pool import RETRY_MS, AgentPool, ConnectionLost, NotHeard, Releasing, Step
+from .agent_pool import RETRY_MS, AgentPool, ConnectionLost, NotHeard, Releasing, Step, Way
 from .backend import Backend
 from .lease import NO_REASON
 from .lock import ASKED, HELD, IDLE, LOST, RELEASING, Listener, SessionOfLocks, State
@@ -44,6 +44,7 @@ UNKNOWN_TO_AGENT: Final = "the agent has no record of this lock"
 
 _ACQUIRE: Final = int(AgentMsg.ACQUIRE)
 _RELEASE: Final = int(AgentMsg.RELEASE)
+_QUIET_RELEASE: Final = int(AgentMsg.QUIET_RELEASE)
 
 
 class HoldOwner(Backend, Protocol):
@@ -63,7 +64,9 @@ class HoldOwner(Backend, Protocol):
     def on_retry(self, reason: str, operations: int, /) -> None: ...
     def check_clocks(self) -> None: ...
     def is_current(self, asked_ms: float, until_ms: float) -> bool: ...
-    def request(self, kind: int, body: bytes, now_ms: float, limit_ms: float) -> Awaitable[bytes | HoldfastError]: ...
+    def request(
+        self, kind: int, body: bytes, now_ms: float, limit_ms: float, way: Way | None = None
+    ) -> Awaitable[bytes | HoldfastError]: ...
     async def send_reliably(self, kind: int, body: bytes, limit_ms: float, hold: Releasing) -> HoldfastError | None: ...
     async def cancel(self, number: int) -> None: ...
     async def release(self, name: str, token: int) -> None: ...
@@ -80,9 +83,9 @@ class AgentHold:
     """
 
     __slots__ = (
-        "__weakref__", "_alive_ms", "_asked_ms", "_id", "_listener", "_look_ms", "_max_hold_ms",
-        "_releases_later", "_waiter", "core", "deadline_ms", "is_released", "name", "options", "reason", "refresh_ms",
-        "refreshing_ms", "renews", "session", "state", "text", "token", "trace", "ttl_ms", "wait_ms",
+        "__weakref__", "_alive_ms", "_asked_ms", "_id", "_listener", "_look_ms", "_max_hold_ms", "_quiet_ms",
+        "_releases_later", "_waiter", "_way", "core", "deadline_ms", "is_released", "name", "options", "reason",
+        "refresh_ms", "refreshing_ms", "renews", "session", "state", "text", "token", "trace", "ttl_ms", "wait_ms",
     )  # fmt: skip
 
     def __init__(
@@ -116,6 +119,10 @@ class AgentHold:
         self.is_released = False
         """Whether the agent may have received the release. If so, it may already have granted the lock to another
         process."""
+        self._way: Way
+        """The connection that brought the grant."""
+        self._quiet_ms = 0.0
+        """The time until which the grant may be released without waiting for the agent."""
         self._listener: Listener | None = None
         self._waiter: Waiter | None = None
         self._max_hold_ms = 0
@@ -152,9 +159,10 @@ class AgentHold:
         while self._id == number:
             request = Acquire(number, self.name, self.ttl_ms, left_ms, self._max_hold_ms, self.options, self.renews)
             body = encode(request) if trace is None else self._traced(request, trace)
-            answer = await core.request(_ACQUIRE, body, asked_ms, left_ms + core.timeout_ms)
+            way = Way()
+            answer = await core.request(_ACQUIRE, body, asked_ms, left_ms + core.timeout_ms, way)
             if isinstance(answer, bytes):
-                self._granted(number, asked_ms, answer)
+                self._granted(number, asked_ms, answer, way)
                 if self.deadline_ms <= core.pool.read_ms and self._id == number:
                     # The request waited in the socket for longer than the TTL, for example during a reload.
                     await self._verify(self.token)
@@ -199,12 +207,14 @@ class AgentHold:
             return Unavailable(f"lock {self.name!r} could not be acquired, and the request was cancelled: {error}")
         return LockTimeout(self.name, self.wait_ms / 1000) if self.wait_ms and not left_ms else None
 
-    def _granted(self, number: int, asked_ms: float, answer: bytes) -> None:
-        core, held = self.core, decode_held(answer)
+    def _granted(self, number: int, asked_ms: float, answer: bytes, way: Way) -> None:
+        core, held = self.core, decode_granted(answer)
         if self._id != number:  # The acquire was cancelled, but an earlier agent may have got the CANCEL.
             core.release_later(self.name, held.token)
             return
-        self.token = held.token
+        self.token, self._way, self._quiet_ms = held.token, way, asked_ms + (held.quiet_ms or 0)
+        if held.quiet_ms is None:
+            core.pool.ask_for_quiet_grants(way)
         self._alive_ms, self._look_ms = asked_ms, asked_ms + held.remaining_ms * LOOK_AFTER
         self.set_deadline(asked_ms, held.remaining_ms)
         core.asked.discard(self)
@@ -352,6 +362,7 @@ class AgentHold:
         return self if self.state is HELD else None
 
     def renew(self, waiter: Waiter, trace: TraceContext | None = None) -> None:
+        self._quiet_ms = 0.0  # A new TTL may end the delegation.
         self.core.start(self._look(waiter, self.token, self.core.timeout_ms, trace))
 
     def as_claimed(self) -> ClaimedHold:
@@ -401,7 +412,15 @@ class AgentHold:
                 fail(waiter, LockLost(self.name, self.token, self.reason or Reason.RELEASED, self.text))
             return
         self.state, self._waiter, self._listener = RELEASING, waiter, None
-        self.core.start(self._release(waiter, self.token, self.trace))
+        core = self.core
+        if core.clock() < self._quiet_ms and self.trace is None and not core.closed:
+            key = self.name, self.token
+            if core.pool.post(self._way, _QUIET_RELEASE, encode(key), self):
+                core.held.pop(key, None)
+                self.state = IDLE
+                settle(waiter)
+                return
+        core.start(self._release(waiter, self.token, self.trace))
 
     def release_by_token(self, waiter: Waiter) -> None:
         if self.state is not HELD:
@@ -421,7 +440,10 @@ class AgentHold:
     async def _release(self, waiter: Waiter | None, token: int, trace: TraceContext | None) -> None:
         core, release = self.core, Release(self.name, token)
         body = encode(release) if trace is None else self._traced(release, trace)
+        is_repeated = self.is_released
         error = await core.send_reliably(_RELEASE, body, core.timeout_ms, self)
+        if is_repeated and isinstance(error, NotHeld):
+            error = None  # The agent has already handled the earlier message, such as a QUIET_RELEASE.
         core.held.pop((self.name, token), None)  # Remove it only now: a restarted agent must reclaim it first.
         error = None if error is None else self._as_loss(error, token)
         if self.token == token and self.state is RELEASING:

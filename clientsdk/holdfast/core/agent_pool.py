@@ -22,7 +22,10 @@ READ_MS: Final = 1.0
 """The minimum time between two checks of a connection for unread loss notifications."""
 IDLE_MS: Final = 10_000.0
 """The idle time after which a connection is closed, unless it is the only one."""
+LISTEN_AGAIN_MS: Final = 250.0
+"""The minimum time between two repeated requests for quiet grants, which an agent before 0.5 never accepts."""
 _LISTEN: Final = encode(Listen(hands_over=True, reconnects=True))
+_LISTEN_QUIETLY: Final = encode(Listen(hands_over=True, reconnects=True, quiet=True))
 
 Step = Coroutine[Any, Any, None]
 
@@ -45,6 +48,16 @@ class Connection(Protocol):
     """Whether the latest request was sent completely."""
     used_ms: float
     """The time at which the connection was last returned to the pool."""
+
+    @property
+    def calm(self) -> int | None:
+        """A number that changes whenever anything is read but a HELD or DONE for the current request.
+
+        It is None if the connection does not support quiet releases. :meth:`post` is then never called.
+        """
+
+    def post(self, kind: int, body: bytes) -> bool:
+        """Write a message without blocking, and then return whether the connection has no unread data and is open."""
 
     async def exchange(self, kind: int, body: bytes, until_ms: float, limit_ms: float = 0.0) -> bytes | HoldfastError:
         """Send a request, and return the body of the response or the error that the agent reported.
@@ -91,6 +104,15 @@ class Releasing(Protocol):
     is_released: bool
 
 
+class Way:
+    """The connection that carried an ACQUIRE, and its ``calm`` just before. :meth:`AgentPool.request` sets both."""
+
+    __slots__ = ("calm", "connection")
+
+    connection: Connection
+    calm: int | None
+
+
 class AgentPool:
     """The agent connections of one process. Any thread may use the pool, and so may a signal handler during a request.
 
@@ -117,6 +139,7 @@ class AgentPool:
         self.tenant, self.signing_key = 0, b""
         self.read_ms = 0.0
         """The time up to which all loss notifications have been read."""
+        self._listen_again_ms = 0.0
         self.retries = True
         """Whether :meth:`connect` waits for an agent that is starting."""
         self.is_closed = False
@@ -128,6 +151,7 @@ class AgentPool:
         now_ms: float,
         limit_ms: float,
         hold: Releasing | None = None,
+        way: Way | None = None,
     ) -> bytes | HoldfastError:
         """Send a request, and return the body of the response or the error.
 
@@ -144,7 +168,10 @@ class AgentPool:
             except HoldfastError as error:
                 return error
             limit_ms = 0.0
-        if hold is not None:
+        if way is not None:
+            way.connection, way.calm = connection, connection.calm
+        elif hold is not None:
+            was_released = hold.is_released
             hold.is_released = True  # Set only now, so that an earlier reclaim reports the lock as in use.
         try:
             answer = await connection.exchange(kind, body if isinstance(body, bytes) else body(), until_ms, limit_ms)
@@ -156,7 +183,7 @@ class AgentPool:
                 return OutcomeUnknown(f"the agent at {self._dialer.path} did not respond in time")
             self.close_idle()  # If one connection has failed, the others most likely have too.
             if not connection.has_sent and hold is not None:
-                hold.is_released = False
+                hold.is_released = was_released
             lost = ConnectionLost if connection.has_sent else NotHeard
             return lost(f"lost the connection to the agent at {self._dialer.path}: {error}")
         except BaseException:
@@ -170,6 +197,40 @@ class AgentPool:
             self._close_unused()
         return answer
 
+    def post(self, way: Way, kind: int, body: bytes, hold: Releasing | None = None) -> bool:
+        """Send a message on the connection of a grant, without waiting for a response.
+
+        Return whether the message was sent and the agent had sent nothing unusual there since the grant was requested.
+        """
+        connection = way.connection
+        try:
+            self.idle.remove(connection)
+        except ValueError:  # It is closed, or another thread is using it.
+            return False
+        is_calm = False
+        try:
+            if connection.calm == way.calm:
+                if hold is not None:
+                    hold.is_released = True
+                is_calm = connection.post(kind, body)
+        except BaseException as error:
+            connection.close()
+            if not isinstance(error, OSError) or error.errno is None:
+                raise
+            if hold is not None:
+                hold.is_released = False
+            return False
+        self.idle.append(connection)
+        if self.is_closed:  # Another thread closed the pool and missed this connection.
+            self.close_idle()
+        return is_calm
+
+    def ask_for_quiet_grants(self, way: Way) -> None:
+        """Repeat the LISTEN of a connection, because the agent may have been reloaded."""
+        if way.calm is not None and self.read_ms >= self._listen_again_ms:
+            self._listen_again_ms = self.read_ms + LISTEN_AGAIN_MS
+            self.post(way, AgentMsg.LISTEN, _LISTEN_QUIETLY)
+
     def read_losses(self) -> None:
         """Process the loss notifications that the agent has sent so far."""
         now_ms = self._clock()
@@ -182,9 +243,9 @@ class AgentPool:
             return
         try:
             connection.read_losses()
-        except OSError as error:
-            connection.close()
-            if error.errno is None:
+        except BaseException as error:
+            connection.close()  # Also after an interruption, which may have dropped an ATTEND that was read.
+            if not isinstance(error, OSError) or error.errno is None:
                 raise
             self.close_idle()
         else:
@@ -238,7 +299,9 @@ class AgentPool:
             if isinstance(answer, HoldfastError):
                 raise answer
             welcome = decode_welcome(answer)
-            await connection.exchange(AgentMsg.LISTEN, _LISTEN, until_ms)
+            await connection.exchange(
+                AgentMsg.LISTEN, _LISTEN if connection.calm is None else _LISTEN_QUIETLY, until_ms
+            )
             self.tenant, self.signing_key = welcome.tenant, welcome.signing_key
             if self.instance and welcome.identity != self.instance:
                 self.close_idle()  # The previous agent may still be running if its socket was removed.

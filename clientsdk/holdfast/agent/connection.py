@@ -1,0 +1,147 @@
+"""The agent's end of a process's connection."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import errno
+import socket
+from collections.abc import Callable, Iterator
+from typing import Final, Protocol
+
+from holdfast.errors import BadMessage, TooLarge
+from holdfast.protocol.agent import AgentMsg
+from holdfast.protocol.stream import Connection, Splitter
+
+from .callers import Caller
+from .core import Process
+from .saved import SavedConnection
+from .upstream import KeyLink
+
+REQUEST_BYTES_MAX: Final = 1 << 20
+"""The size limit for a message from a process. It is large enough for a CLAIM of ``CLAIMS_MAX`` locks."""
+UNSENT_BYTES_MAX: Final = 4 << 20
+"""The limit on unsent data for a process that is not reading. Above it, the connection is closed."""
+WRITE_TURNS: Final = 3
+"""The number of event loop turns within which a transport writes its data, unless the socket is full."""
+_QUIET_RELEASE: Final = int(AgentMsg.QUIET_RELEASE)
+
+
+class Server(Protocol):
+    """The members of :class:`holdfast.agent.server.AgentServer` that a connection uses."""
+
+    is_paused: bool
+    is_closing: bool
+
+    def notice_exec(self, process: Process) -> None: ...
+    def disconnected(self, connection: ProcessConnection) -> None: ...
+
+
+class ProcessConnection:
+    """An authenticated connection of a process."""
+
+    def __init__(self, server: Server, caller: Caller, process: Process | None, link: KeyLink) -> None:
+        """Create the connection. If ``process`` is None, set it later; messages are buffered until
+        :meth:`replay_buffered`."""
+        self._server = server
+        self._held_back: list[tuple[int, int, bytes | None]] | None = None if process is not None else []
+        self.process = process
+        self.link = link
+        self.caller = caller
+        self._is_reset = False
+        """Whether a read outside the transport has consumed the error that shows that the process left data unread."""
+        self.stream = Connection(
+            self._message, self._closed, body_bytes_max=REQUEST_BYTES_MAX, unsent_bytes_max=UNSENT_BYTES_MAX,
+            on_flow=lambda stream: self.update_flow_control(), patient=False,
+        )  # fmt: skip
+
+    def send(self, kind: int, group: int, request: int, body: bytes) -> None:
+        self.link.gathering.answered(self)
+        self.stream.send(kind, group, request, body)
+
+    def update_flow_control(self) -> None:
+        """Stop reading while the process is not reading its responses or the agent is paused, and resume otherwise."""
+        transport = self.stream.transport
+        if transport is not None and not self.stream.closed:
+            (transport.pause_reading if self.stream.paused or self._server.is_paused else transport.resume_reading)()
+
+    def _message(self, stream: Connection, kind: int, group: int, request: int, body: bytes | None) -> None:
+        if self._held_back is not None:
+            self._held_back.append((kind, request, body))
+        elif kind == _QUIET_RELEASE:  # The process's next request is still to come, so batches keep waiting for it.
+            assert self.process is not None
+            self.process.message(self, kind, request, body)
+        elif not self._server.is_closing:
+            assert self.process is not None
+            self.link.gathering.asked(self)
+            self.process.message(self, kind, request, body)
+
+    async def attend(self, then: Callable[[], None]) -> None:
+        """Write ATTEND, handle the messages that have arrived, and call ``then``."""
+        try:
+            self.stream.send_now(AgentMsg.ATTEND, 0, 0, b"")
+            # uvloop writes later in the turn. If the socket is full, its contents warn the process as ATTEND would.
+            for _ in range(WRITE_TURNS):
+                if self.stream.has_unsent:
+                    await asyncio.sleep(0)
+            if not self.stream.closed:
+                self.stream.data_received(self._read())
+        finally:
+            then()
+
+    def _read(self, *, is_last: bool = False) -> bytes:
+        """Return the data that has arrived, even if the transport has stopped reading.
+
+        With ``is_last``, further writes of the process fail, so that it cannot take an unread message for delivered.
+        """
+        assert self.stream.transport is not None
+        try:
+            with _borrowed(self.stream.transport) as stream:
+                if is_last:
+                    stream.shutdown(socket.SHUT_RD)
+                return stream.recv(REQUEST_BYTES_MAX, socket.MSG_DONTWAIT)
+        except OSError as error:
+            self._is_reset |= isinstance(error, ConnectionError)
+            return b""
+
+    def _read_quiet_releases(self, process: Process) -> None:
+        """Handle the quiet releases that a closed connection still holds, for example after a failed write."""
+        unfinished = self.stream.unfinished
+        if unfinished is not None:
+            with contextlib.suppress(BadMessage, TooLarge):
+                for kind, _, request, body in Splitter(REQUEST_BYTES_MAX).feed(unfinished + self._read(is_last=True)):
+                    if kind == _QUIET_RELEASE:
+                        process.message(self, kind, request, body)
+
+    def replay_buffered(self) -> None:
+        held_back, self._held_back = self._held_back or (), None
+        for kind, request, body in held_back:
+            self._message(self.stream, kind, 0, request, body)
+
+    def save(self) -> SavedConnection:
+        assert self.stream.transport is not None
+        descriptor = self.stream.transport.get_extra_info("socket").fileno()
+        return SavedConnection(descriptor, self.stream.unfinished or b"")
+
+    def _closed(self, stream: Connection, error: Exception | None) -> None:
+        if self.process is not None:
+            self._read_quiet_releases(self.process)
+            self.link.gathering.asked(self)
+            # Linux reports a ConnectionError if the peer closed its socket with data unread.
+            self.process.disconnected(self, unread=self._is_reset or isinstance(error, ConnectionError))
+            self._server.notice_exec(self.process)
+        self._server.disconnected(self)
+
+
+@contextlib.contextmanager
+def _borrowed(transport: asyncio.Transport) -> Iterator[socket.socket]:
+    """Provide a socket object for the transport's descriptor. Unlike a duplicate, it needs no new one."""
+    descriptor = transport.get_extra_info("socket").fileno()
+    if descriptor < 0:
+        raise OSError(errno.EBADF, "the transport has closed its socket")
+    stream = socket.socket(fileno=descriptor)
+    try:
+        stream.setblocking(False)
+        yield stream
+    finally:
+        stream.detach()
