@@ -165,6 +165,8 @@ class AgentServer:
         await self._end_quiet_grants()
         began = self._loop.time()
         while True:
+            for link in self._links.values():
+                link.core.send_deferred()
             await asyncio.sleep(SETTLE_LOOK_S)
             if self._is_settled:
                 return True
