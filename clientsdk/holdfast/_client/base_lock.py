@@ -13,12 +13,12 @@ import weakref
 from collections.abc import Awaitable, Callable
 from functools import partial
 from math import inf
-from typing import TYPE_CHECKING, Any, ClassVar, Protocol, Self, TypeVar
+from typing import TYPE_CHECKING, Any, ClassVar, Final, Protocol, Self, TypeVar
 
 import msgspec
 
 from holdfast._util.arguments import Seconds, ttl_ms_of
-from holdfast.core.lock import HELD, IDLE, LOST, RELEASING, SessionOfLocks
+from holdfast.core.lock import HELD, IDLE, LOST, RELEASING, Hold, SessionOfLocks
 from holdfast.core.runtime import Waiter
 from holdfast.errors import AlreadyHeld, InvalidArgument, LockLost, NotHeld, OutcomeUnknown, Rejected
 from holdfast.protocol.frames import Kind, LockView, Mode, Options, Reason, Status
@@ -31,6 +31,9 @@ if TYPE_CHECKING:
     from holdfast.core.call import Answer
     from holdfast.core.lease import GroupClient
     from holdfast.otel import Reporter
+
+LAZY_MS: Final = 4.0
+"""How long a lazy release waits for the next write. The documented limit is 5 ms, because timers fire late."""
 
 T = TypeVar("T")
 LostCallback = Callable[[Reason], object]
@@ -67,8 +70,8 @@ class BaseLock(Shared[Taker]):
     """
 
     __slots__ = (
-        "__weakref__", "_callbacks", "_granted_ms", "_hold", "_is_named", "_link", "_lost", "_released_by_id",
-        "_wait_ms",
+        "__weakref__", "_callbacks", "_granted_ms", "_hold", "_is_lazy", "_is_named", "_link", "_lost",
+        "_released_by_id", "_wait_ms",
     )  # fmt: skip
 
     _public_module: ClassVar[str]
@@ -85,7 +88,7 @@ class BaseLock(Shared[Taker]):
         renew: bool,
     ) -> None:
         self._taker = self._others = None
-        self.handed_out = self.in_block = self._awaits_release = False
+        self.handed_out = self.in_block = self._awaits_release = self._is_lazy = False
         self._link = link
         self._wait_ms = wait_ms
         self._hold = link.hold(link.core, name, ttl_ms, wait_ms, options, session, bool(renew))
@@ -144,7 +147,9 @@ class BaseLock(Shared[Taker]):
         """Return an unused lock object with the same arguments, except that it queues normally instead of stealing."""
         hold = self._hold
         options = without_steal(hold.options)
-        return type(self)(self._link, hold.name, hold.ttl_ms, self._wait_ms, options, hold.session, hold.renews)
+        other = type(self)(self._link, hold.name, hold.ttl_ms, self._wait_ms, options, hold.session, hold.renews)
+        other._is_lazy = self._is_lazy
+        return other
 
     def _another(self) -> Self:
         if self._callbacks is None:
@@ -396,7 +401,12 @@ class BaseLock(Shared[Taker]):
     def _release(self) -> Any:
         """Send the release of the held lock, and return what to await for the response."""
         waiter = self._link.waiter()
-        if self._link.reporter is None:
+        if self._is_lazy and isinstance(self._hold, Hold):  # an agent decides for itself when to release
+            self._hold.release_lazily(LAZY_MS)
+            waiter.set_result(None)
+            if self._link.reporter is not None:
+                self._link.reporter.lost(Reason.RELEASED, self._granted_ms)
+        elif self._link.reporter is None:
             self._hold.release(waiter)
         else:
             waiter = self._link.reporter.sampler.release(self._hold, waiter, self._granted_ms)

@@ -33,6 +33,7 @@ from holdfast._transport.origins import Origin, Way
 from holdfast._transport.reporting import add_reporter, check_telemetry
 from holdfast._transport.url import service_of, warn_of_unknown_variables
 from holdfast._util.arguments import (
+    Release,
     Seconds,
     metadata_of,
     prefix_of,
@@ -137,6 +138,7 @@ class Client:
         reentrant: bool = False,
         renew: bool = True,
         tree: bool = False,
+        release: Release = "eager",
     ) -> Lock:
         """Create a lock object. No request is sent until the lock is acquired.
 
@@ -153,6 +155,8 @@ class Client:
             renew: Whether the client renews the lease automatically. If false, call :meth:`Lock.renew` yourself.
             tree: Whether the lock also conflicts with the tree locks above and below its name. The name must have a
                 ``{tag}``.
+            release: With ``"lazy"``, a release returns at once and is sent with the next request, within 5 ms. Other
+                clients find the lock held until then. With ``"eager"``, a release waits for the response.
 
         Returns:
             The lock, which is not held yet. Use it in ``async with``, or call :meth:`Lock.acquire`.
@@ -162,9 +166,12 @@ class Client:
         """
         if session is not None:
             return session.lock(
-                name, wait=wait, shared=shared, metadata=metadata, lock_delay=lock_delay, reentrant=reentrant, tree=tree
-            )
-        return new_lock(Lock, self._link, name, ttl, wait, shared, metadata, lock_delay, None, reentrant, renew, tree)
+                name, wait=wait, shared=shared, metadata=metadata, lock_delay=lock_delay, reentrant=reentrant,
+                tree=tree, release=release,
+            )  # fmt: skip
+        return new_lock(
+            Lock, self._link, name, ttl, wait, shared, metadata, lock_delay, None, reentrant, renew, tree, release
+        )
 
     async def try_lock(
         self,
@@ -178,6 +185,7 @@ class Client:
         reentrant: bool = False,
         renew: bool = True,
         tree: bool = False,
+        release: Release = "eager",
     ) -> Lock | None:
         """Acquire a lock if that is possible without waiting.
 
@@ -192,6 +200,8 @@ class Client:
             renew: Whether the client renews the lease automatically. If false, call :meth:`Lock.renew` yourself.
             tree: Whether the lock also conflicts with the tree locks above and below its name. The name must have a
                 ``{tag}``.
+            release: With ``"lazy"``, a release returns at once and is sent with the next request, within 5 ms. Other
+                clients find the lock held until then. With ``"eager"``, a release waits for the response.
 
         Returns:
             The held lock, or ``None`` if other clients hold the name or wait for it.
@@ -203,7 +213,7 @@ class Client:
         """
         lock = self.lock(
             name, ttl=ttl, wait=0, shared=shared, metadata=metadata, lock_delay=lock_delay, session=session,
-            reentrant=reentrant, renew=renew, tree=tree,
+            reentrant=reentrant, renew=renew, tree=tree, release=release,
         )  # fmt: skip
         try:
             await lock.acquire()
@@ -224,6 +234,7 @@ class Client:
         lock_delay: Seconds = 0.0,
         session: Session | None = None,
         renew: bool = True,
+        release: Release = "eager",
     ) -> Semaphore:
         """Create a lock object for some permits of a semaphore. No request is sent until it is acquired.
 
@@ -239,6 +250,8 @@ class Client:
             lock_delay: The number of seconds, at most 60, for which the name stays closed if the lease expires.
             session: The session whose lease covers the lock. With a session, ``ttl`` and ``renew`` are ignored.
             renew: Whether the client renews the lease automatically. If false, call :meth:`Lock.renew` yourself.
+            release: With ``"lazy"``, a release returns at once and is sent with the next request, within 5 ms. Other
+                clients find the lock held until then. With ``"eager"``, a release waits for the response.
 
         Returns:
             The semaphore, which is not held yet. It is acquired and released like a lock.
@@ -247,9 +260,11 @@ class Client:
             InvalidArgument: If an argument is invalid. An invalid name raises the subclass ``InvalidName``.
         """
         if session is not None:
-            return session.semaphore(name, capacity, permits, wait=wait, metadata=metadata, lock_delay=lock_delay)
+            return session.semaphore(
+                name, capacity, permits, wait=wait, metadata=metadata, lock_delay=lock_delay, release=release
+            )
         return new_semaphore(
-            Semaphore, self._link, name, capacity, permits, ttl, wait, metadata, lock_delay, None, renew
+            Semaphore, self._link, name, capacity, permits, ttl, wait, metadata, lock_delay, None, renew, release
         )
 
     def session(self, *, ttl: Seconds = 30.0, metadata: bytes | str = b"") -> Session:

@@ -12,7 +12,9 @@ from holdfast._client.recipes.once import OnceSteps
 from holdfast._client.recipes.windows import windows_of
 from holdfast._transport.base import Connector
 from holdfast._util.arguments import (
+    Release,
     Seconds,
+    is_lazy,
     metadata_of,
     options_of,
     reason_of,
@@ -36,7 +38,7 @@ AnyLockSet = TypeVar("AnyLockSet", bound=LockSetSteps)
 
 def new_lock(
     kind: type[L], link: LockLink, name: str, ttl: Seconds, wait: Seconds | None, shared: bool, metadata: bytes | str,
-    lock_delay: Seconds, session: SessionCore | None, reentrant: bool, renew: bool, tree: bool,
+    lock_delay: Seconds, session: SessionCore | None, reentrant: bool, renew: bool, tree: bool, release: Release,
 ) -> L:  # fmt: skip
     """Create a lock. With a session, ``ttl`` and ``renew`` are ignored."""
     if reentrant and session is None:
@@ -46,19 +48,25 @@ def new_lock(
     options = options_of(shared=shared, metadata=metadata, lock_delay=lock_delay, reentrant=reentrant)
     if tree:
         options = tree_options_of(name, options)
-    return kind(link, name, ttl_ms, wait_ms_of(wait), options, session, renew or session is not None)
+    lock = kind(link, name, ttl_ms, wait_ms_of(wait), options, session, renew or session is not None)
+    if release != "eager":
+        lock._is_lazy = is_lazy(release)
+    return lock
 
 
 def new_semaphore(
     kind: type[L], link: LockLink, name: str, capacity: int, permits: int, ttl: Seconds, wait: Seconds | None,
-    metadata: bytes | str, lock_delay: Seconds, session: SessionCore | None, renew: bool,
+    metadata: bytes | str, lock_delay: Seconds, session: SessionCore | None, renew: bool, release: Release,
 ) -> L:  # fmt: skip
     """Create a semaphore. With a session, ``ttl`` and ``renew`` are ignored."""
     check_name(name)
     capacity = whole_of(capacity, "capacity")
     options = options_of(metadata=metadata, lock_delay=lock_delay, permits=permits, capacity=capacity)
     ttl_ms = ttl_ms_of(ttl) if session is None else session.ttl_ms
-    return kind(link, name, ttl_ms, wait_ms_of(wait), options, session, renew or session is not None)
+    lock = kind(link, name, ttl_ms, wait_ms_of(wait), options, session, renew or session is not None)
+    if release != "eager":
+        lock._is_lazy = is_lazy(release)
+    return lock
 
 
 def new_steal(

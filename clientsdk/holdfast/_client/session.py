@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Self
 from holdfast._client.factories import new_lock, new_semaphore
 from holdfast._client.lock import Lock, Semaphore
 from holdfast._client.signals import Signal
-from holdfast._util.arguments import Seconds
+from holdfast._util.arguments import Release, Seconds
 from holdfast.core.session import SessionCore
 from holdfast.errors import OutcomeUnknown, Rejected
 from holdfast.protocol.frames import Reason
@@ -118,6 +118,7 @@ class Session:
         lock_delay: Seconds = 0.0,
         reentrant: bool = False,
         tree: bool = False,
+        release: Release = "eager",
     ) -> Lock:
         """Create a lock object that uses the session's lease. No request is sent until the lock is acquired.
 
@@ -131,6 +132,8 @@ class Session:
             reentrant: Whether the session may hold the lock several times.
             tree: Whether the lock also conflicts with the tree locks above and below its name. The name must have a
                 ``{tag}``.
+            release: With ``"lazy"``, a release returns at once and is sent with the next request, within 5 ms. Other
+                clients find the lock held until then. With ``"eager"``, a release waits for the response.
 
         Returns:
             The lock, which is not held yet.
@@ -140,7 +143,7 @@ class Session:
         """
         self._follow_restart()
         return new_lock(
-            Lock, self._link, name, 0, wait, shared, metadata, lock_delay, self._core, reentrant, True, tree
+            Lock, self._link, name, 0, wait, shared, metadata, lock_delay, self._core, reentrant, True, tree, release
         )
 
     def semaphore(
@@ -152,6 +155,7 @@ class Session:
         wait: Seconds | None = None,
         metadata: bytes | str = b"",
         lock_delay: Seconds = 0.0,
+        release: Release = "eager",
     ) -> Semaphore:
         """Create a lock object for some permits of a semaphore, which uses the session's lease.
 
@@ -164,6 +168,8 @@ class Session:
                 waits up to 24 hours.
             metadata: Up to 1 KiB of data, which other clients see when they inspect the lock.
             lock_delay: The number of seconds, at most 60, for which the name stays closed if the lease expires.
+            release: With ``"lazy"``, a release returns at once and is sent with the next request, within 5 ms. Other
+                clients find the lock held until then. With ``"eager"``, a release waits for the response.
 
         Returns:
             The semaphore, which is not held yet.
@@ -173,7 +179,7 @@ class Session:
         """
         self._follow_restart()
         return new_semaphore(
-            Semaphore, self._link, name, capacity, permits, 0, wait, metadata, lock_delay, self._core, True
+            Semaphore, self._link, name, capacity, permits, 0, wait, metadata, lock_delay, self._core, True, release
         )
 
     async def end(self) -> None:

@@ -13,7 +13,7 @@ from holdfast._client.info import LockInfo, SessionInfo
 from holdfast._client.recipes.gate import GATE_KEPT
 from holdfast._client.reprs import client_repr
 from holdfast._sync.process import ProcessClient
-from holdfast._util.arguments import Seconds, max_hold_ms_of
+from holdfast._util.arguments import Release, Seconds, max_hold_ms_of
 from holdfast._util.blocks import Block, watch_block, watched
 from holdfast.errors import LockTimeout
 from holdfast.protocol.limits import LIST_PAGE_MAX
@@ -109,6 +109,7 @@ class Client:
         renew: bool = True,
         tree: bool = False,
         max_hold: Seconds | None = None,
+        release: Release = "eager",
     ) -> Lock:
         """Create a lock object. No request is sent until the lock is acquired.
 
@@ -128,6 +129,8 @@ class Client:
             max_hold: The longest time for which an agent renews the lock without receiving a message from this process,
                 in seconds. The agent's own limit also applies. Without an agent, the lock of an unresponsive process
                 expires after ``ttl``.
+            release: With ``"lazy"``, a release returns at once and is sent with the next request, within 5 ms. Other
+                clients find the lock held until then. With ``"eager"``, a release waits for the response.
 
         Returns:
             The lock, which is not held yet. Use it in ``with``, or call :meth:`Lock.acquire`.
@@ -138,10 +141,13 @@ class Client:
         max_hold_ms = 0 if max_hold is None else max_hold_ms_of(max_hold)
         if session is not None:
             return session.lock(
-                name, wait=wait, shared=shared, metadata=metadata, lock_delay=lock_delay, reentrant=reentrant, tree=tree
-            )
+                name, wait=wait, shared=shared, metadata=metadata, lock_delay=lock_delay, reentrant=reentrant,
+                tree=tree, release=release,
+            )  # fmt: skip
         holder = self._process if tree else self._holder
-        lock = new_lock(Lock, holder.link, name, ttl, wait, shared, metadata, lock_delay, None, reentrant, renew, tree)
+        lock = new_lock(
+            Lock, holder.link, name, ttl, wait, shared, metadata, lock_delay, None, reentrant, renew, tree, release
+        )
         return lock._bind(holder, None, max_hold_ms)
 
     def try_lock(
@@ -157,6 +163,7 @@ class Client:
         renew: bool = True,
         tree: bool = False,
         max_hold: Seconds | None = None,
+        release: Release = "eager",
     ) -> Lock | None:
         """Acquire a lock if that is possible without waiting.
 
@@ -174,6 +181,8 @@ class Client:
             max_hold: The longest time for which an agent renews the lock without receiving a message from this process,
                 in seconds. The agent's own limit also applies. Without an agent, the lock of an unresponsive process
                 expires after ``ttl``.
+            release: With ``"lazy"``, a release returns at once and is sent with the next request, within 5 ms. Other
+                clients find the lock held until then. With ``"eager"``, a release waits for the response.
 
         Returns:
             The held lock, or ``None`` if other clients hold the name or wait for it.
@@ -185,7 +194,7 @@ class Client:
         """
         lock = self.lock(
             name, ttl=ttl, wait=0, shared=shared, metadata=metadata, lock_delay=lock_delay, session=session,
-            reentrant=reentrant, renew=renew, tree=tree, max_hold=max_hold,
+            reentrant=reentrant, renew=renew, tree=tree, max_hold=max_hold, release=release,
         )  # fmt: skip
         try:
             lock.acquire()
@@ -207,6 +216,7 @@ class Client:
         session: Session | None = None,
         renew: bool = True,
         max_hold: Seconds | None = None,
+        release: Release = "eager",
     ) -> Lock:
         """Create a lock object for some permits of a semaphore. No request is sent until it is acquired.
 
@@ -225,6 +235,8 @@ class Client:
             max_hold: The longest time for which an agent renews the lock without receiving a message from this process,
                 in seconds. The agent's own limit also applies. Without an agent, the lock of an unresponsive process
                 expires after ``ttl``.
+            release: With ``"lazy"``, a release returns at once and is sent with the next request, within 5 ms. Other
+                clients find the lock held until then. With ``"eager"``, a release waits for the response.
 
         Returns:
             A lock on the permits, which is not held yet.
@@ -234,9 +246,13 @@ class Client:
         """
         max_hold_ms = 0 if max_hold is None else max_hold_ms_of(max_hold)
         if session is not None:
-            return session.semaphore(name, capacity, permits, wait=wait, metadata=metadata, lock_delay=lock_delay)
+            return session.semaphore(
+                name, capacity, permits, wait=wait, metadata=metadata, lock_delay=lock_delay, release=release
+            )
         holder = self._holder
-        lock = new_semaphore(Lock, holder.link, name, capacity, permits, ttl, wait, metadata, lock_delay, None, renew)
+        lock = new_semaphore(
+            Lock, holder.link, name, capacity, permits, ttl, wait, metadata, lock_delay, None, renew, release
+        )
         return lock._bind(holder, None, max_hold_ms)
 
     def session(self, *, ttl: Seconds = 30.0, metadata: bytes | str = b"") -> Session:

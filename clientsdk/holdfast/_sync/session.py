@@ -13,7 +13,7 @@ import holdfast
 from holdfast._client.factories import new_lock, new_semaphore
 from holdfast._client.session import SessionLostCallback
 from holdfast._sync.process import ProcessClient
-from holdfast._util.arguments import Seconds
+from holdfast._util.arguments import Release, Seconds
 from holdfast._util.blocks import Block, watch_block, watched
 from holdfast.core.session import SessionCore
 from holdfast.errors import OutcomeUnknown, Rejected
@@ -98,6 +98,7 @@ class Session:
         lock_delay: Seconds = 0.0,
         reentrant: bool = False,
         tree: bool = False,
+        release: Release = "eager",
     ) -> Lock:
         """Create a lock object that uses the session's lease. No request is sent until the lock is acquired.
 
@@ -111,6 +112,8 @@ class Session:
             reentrant: Whether the session may hold the lock several times.
             tree: Whether the lock also conflicts with the tree locks above and below its name. The name must have a
                 ``{tag}``.
+            release: With ``"lazy"``, a release returns at once and is sent with the next request, within 5 ms. Other
+                clients find the lock held until then. With ``"eager"``, a release waits for the response.
 
         Returns:
             The lock, which is not held yet.
@@ -119,7 +122,9 @@ class Session:
             InvalidArgument: If an argument is invalid. An invalid name raises the subclass ``InvalidName``.
         """
         core = self._core()
-        lock = new_lock(Lock, self._link, name, 0, wait, shared, metadata, lock_delay, core, reentrant, True, tree)
+        lock = new_lock(
+            Lock, self._link, name, 0, wait, shared, metadata, lock_delay, core, reentrant, True, tree, release
+        )
         return lock._bind(self._process, self._core)
 
     def semaphore(
@@ -131,6 +136,7 @@ class Session:
         wait: Seconds | None = None,
         metadata: bytes | str = b"",
         lock_delay: Seconds = 0.0,
+        release: Release = "eager",
     ) -> Lock:
         """Create a lock object for some permits of a semaphore, which uses the session's lease.
 
@@ -143,6 +149,8 @@ class Session:
                 waits up to 24 hours.
             metadata: Up to 1 KiB of data, which other clients see when they inspect the lock.
             lock_delay: The number of seconds, at most 60, for which the name stays closed if the lease expires.
+            release: With ``"lazy"``, a release returns at once and is sent with the next request, within 5 ms. Other
+                clients find the lock held until then. With ``"eager"``, a release waits for the response.
 
         Returns:
             A lock on the permits, which is not held yet.
@@ -151,7 +159,9 @@ class Session:
             InvalidArgument: If an argument is invalid. An invalid name raises the subclass ``InvalidName``.
         """
         core = self._core()
-        lock = new_semaphore(Lock, self._link, name, capacity, permits, 0, wait, metadata, lock_delay, core, True)
+        lock = new_semaphore(
+            Lock, self._link, name, capacity, permits, 0, wait, metadata, lock_delay, core, True, release
+        )
         return lock._bind(self._process, self._core)
 
     def end(self) -> None:

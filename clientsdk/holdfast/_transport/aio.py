@@ -235,6 +235,7 @@ class Link(Connector):
         self._task.add_done_callback(self._task_ended)
 
     def _task_ended(self, _: object) -> None:
+        self.core.send_deferred()  # ``asyncio.run`` cancels all tasks just before it closes the loop.
         if not self.core.closing and not self.core.connected:
             self.core.wake(self._clock_ms() + RESTART_S * 1000)
 

@@ -30,6 +30,7 @@ import msgspec
 from holdfast._transport.base import Connector, log
 from holdfast._transport.blocking_connection import BlockingConnection
 from holdfast._transport.dns import addresses_within
+from holdfast._transport.release_timer import ReleaseTimer
 from holdfast._transport.threads import (
     Teller,
     as_any_thread,
@@ -213,6 +214,7 @@ class BlockingLink(Connector):
         self._asleep_until_ms = 0.0
         """The time at which the sleeping listener will wake up, or 0 if no listener is sleeping."""
         self._due_ms = inf
+        self._release_timer = ReleaseTimer(self.core, self._turn, self.run, self.pause)
         self._has_to_flush = False
         self._inbox: deque[Callable[[], object]] = deque()
         self._ready: deque[BlockingCall[Any]] = deque()
@@ -374,7 +376,10 @@ class BlockingLink(Connector):
             elif self._connection is not None and self._connection.outbox:
                 self._flush(self._connection)
             else:
-                break
+                if self.core.deferred or self._release_timer.due_ms != inf:
+                    self._release_timer.update()
+                if not self._has_to_flush:
+                    break
         if self._wanted and self._connection is None and not self._is_dialing:
             self._dial_anew()
         if self._due_ms < self._asleep_until_ms:
@@ -447,6 +452,7 @@ class BlockingLink(Connector):
     def _end(self) -> None:
         self._wanted = False
         self._closed.set()
+        self._release_timer.close()
         self._close_alarm()
         ring(self._bell)
         for call in [*self._waiting, *self._served]:

@@ -6,7 +6,7 @@ import sys
 import warnings
 from datetime import timedelta
 from operator import index
-from typing import Final
+from typing import Final, Literal
 
 from holdfast.errors import InvalidArgument
 from holdfast.protocol.agent import MAX_HOLD_MS_MAX
@@ -30,6 +30,9 @@ from holdfast.protocol.redact import quoted, without_secrets
 Seconds = float | timedelta
 """A duration: a number of seconds or a ``timedelta``."""
 
+Release = Literal["eager", "lazy"]
+"""How a lock is released: ``"eager"`` waits for the service's response, and ``"lazy"`` returns at once."""
+
 EVERY_S_MIN: Final = 0.1
 EVERY_S_MAX: Final = 366 * 24 * 3600
 """The longest window of ``once``. ``EVERY_S_MIN`` is the shortest."""
@@ -44,6 +47,12 @@ def warn(text: str) -> None:
     while frame.f_back is not None and frame.f_globals.get("__name__", "").partition(".")[0] == "holdfast":
         level, frame = level + 1, frame.f_back
     warnings.warn(text, stacklevel=level)
+
+
+def is_lazy(release: Release) -> bool:
+    if release not in ("eager", "lazy"):
+        raise InvalidArgument(f"release must be 'eager' or 'lazy', got {release!r}")
+    return release == "lazy"
 
 
 def ttl_ms_of(ttl: Seconds) -> int:

@@ -178,6 +178,9 @@ class ReadChannel:
         now = self._runtime.clock()
         batch = self._open = Batch(now, now + self._runtime.timeout_ms)
         self.queue.append(batch)
+        if self._runtime.deferred:
+            # A caller that waits for this batch issues no other write meanwhile, so a timer would send these releases.
+            self._runtime.send_deferred(now + self._runtime.round_trip_ms)
         self._runtime.wake(now + self._runtime.timeout_ms / SHARED_TIME)
         self._runtime.flush_soon()
         return batch
@@ -704,7 +707,7 @@ class WriteChannel(ReadChannel):
         batch.add(caller, RELEASE, name, 0, token, 0, 0, None)
         self._is_deferring = True
         due_ms = runtime.deferred[self] = min(now_ms + min(within_ms, shared_ms), runtime.deferred.get(self, inf))
-        if batch.full:
+        if batch.full or not runtime.may_defer:
             self.hurry()
         elif runtime.wakes_for_deferred:
             runtime.wake(due_ms)

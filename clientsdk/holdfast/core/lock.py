@@ -846,12 +846,15 @@ class LazyRelease(Hold):
         if self.trace is not None:
             batch.trace_last(self.trace)
 
-    def _release_answered(self, status: int) -> None:
-        super()._release_answered(status)
+    def answered(
+        self, kind: int, status: int, token: int, deadline_ms: int, detail: Any, seq: int, sent_ms: float
+    ) -> None:
+        self.core.round_trip_ms = self.core.now_ms - sent_ms
+        self._release_answered(status)
         self._resume_followers()
 
-    def _release_failed(self, error: HoldfastError) -> None:
-        super()._release_failed(error)
+    def failed(self, kind: int, error: HoldfastError) -> None:
+        self._release_failed(error)
         self._resume_followers()
 
     def _resume_followers(self) -> None:

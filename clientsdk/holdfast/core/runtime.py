@@ -113,6 +113,10 @@ class Runtime:
 
         Most waits end early, and a time that was passed to :meth:`wake` cannot be withdrawn.
         """
+        self.round_trip_ms = 0.0
+        """The response time of the latest lazy release."""
+        self.may_defer = True
+        """Whether lazy releases wait at all. They must not if the clock stands still, as it does in the test kit."""
 
     def check_open(self) -> None:
         """Raise :class:`ClientClosed` if the client is closing or closed."""

@@ -141,7 +141,7 @@ class SimulatedLink(Connector):
         ``mail``."""
         self._is_started = False
         self._unsent: list[tuple[int, int, int, bytes]] = []
-        self.says_farewell = False
+        self.says_farewell = self.core.may_defer = False
         self.send = self._send
         self.core.trouble = "the test has cut this client off"
         world.links.append(self)
