@@ -15,9 +15,9 @@ _NOTE = QuotaShares._note
 _MOVE = quota_shares._move
 
 
-def _promises_only_the_target(shares: list[Share], resource: int, total: int, anew: bool) -> None:
+def _promises_only_the_target(shares: list[Share], resource: int, total: int, anew: bool, floors: bool) -> None:
     """Count a group's reduced share immediately, although the group may not have received the change."""
-    _MOVE(shares, resource, total, anew)
+    _MOVE(shares, resource, total, anew, floors)
     for share in shares:
         share.reserved[resource] = share.target[resource]
 
@@ -33,8 +33,8 @@ def _believes_an_older_report(self: QuotaShares, share: Share, group: int, use: 
         share.reserved = [max(pair) for pair in zip(share.target, share.used, strict=True)]
 
 
-def _gives_more_than_is_free(shares: list[Share], resource: int, total: int, anew: bool) -> None:
-    _MOVE(shares, resource, total + 1, anew)
+def _gives_more_than_is_free(shares: list[Share], resource: int, total: int, anew: bool, floors: bool) -> None:
+    _MOVE(shares, resource, total + 1, anew, floors)
 
 
 MUTANTS = (

@@ -183,7 +183,7 @@ class MetaMachine(BaseMachine):
             report = decode_report(encoded)
         except UNREADABLE:
             return Status.INVALID
-        self.quota_shares.report(report)
+        self.quota_shares.report(report, self.level)
         return Status.OK
 
     def _meter(self, encoded: bytes) -> int:

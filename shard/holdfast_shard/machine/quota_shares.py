@@ -12,11 +12,14 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 import msgspec
 
 from holdfast.protocol.frames import GONE, QuotaShare, decoder
+from holdfast.protocol.levels import HARDENED
 from holdfast.protocol.tenants import Quotas
 
 GENESIS_VERSION = 1
 RESOURCES = 3
 """The number of resources that are divided: held locks, waiters and sessions, in that order."""
+FLOOR_MAX = 1024
+"""The most quota that is kept for a group that does not use it. This is enough for the largest lock set."""
 
 Amounts = tuple[int, int, int]
 NOTHING: Amounts = (0, 0, 0)
@@ -116,15 +119,15 @@ class QuotaShares:
                 self._unreported[group].pop(tenant, None)
                 self._leaving[group][tenant] = None
 
-    def report(self, report: Report) -> None:
-        """Apply a group's usage report. Reports may be late, duplicated or lost."""
+    def report(self, report: Report, level: int = 1) -> None:
+        """Apply a group's usage report by the rules of ``level``. Reports may be late, duplicated or lost."""
         for use in report.uses:
             share = self._shares.get(use.tenant, {}).get(report.group)
             if share is None:
                 self._note_gone(report.group, use)
             elif use.version <= share.version:
                 self._note(share, report.group, use)
-                self._rebalance(use.tenant)
+                self._rebalance(use.tenant, floors=level >= HARDENED)
 
     def _note_gone(self, group: int, use: Usage) -> None:
         """Track whether a group knows that a tenant is deleted.
@@ -182,16 +185,18 @@ class QuotaShares:
 
     # Rebalancing.
 
-    def _rebalance(self, tenant: int, *, new_limits: bool = False, new_totals: bool = False) -> None:
+    def _rebalance(
+        self, tenant: int, *, new_limits: bool = False, new_totals: bool = False, floors: bool = False
+    ) -> None:
         """Move a tenant's shares to the groups that need them.
 
         ``new_limits`` means that a per-request limit has changed, so every group needs a new version. ``new_totals``
-        means that a total has changed.
+        means that a total has changed. ``floors`` applies :func:`_with_floors`.
         """
         shares, totals = self._shares[tenant], _totals(self._quotas[tenant])
         before = {group: list(share.target) for group, share in shares.items()}
         for resource, total in enumerate(totals):
-            _move(list(shares.values()), resource, total, new_totals)
+            _move(list(shares.values()), resource, total, new_totals, floors)
         for group, share in shares.items():
             if new_limits or share.target != before[group]:
                 share.version += 1
@@ -238,7 +243,7 @@ class QuotaShares:
         return made
 
 
-def _move(shares: list[Share], resource: int, total: int, new_totals: bool) -> None:
+def _move(shares: list[Share], resource: int, total: int, new_totals: bool, floors: bool) -> None:
     """Set each group's new target for one resource. A group's reservation can grow only by taking quota that no group
     has reserved."""
     free = total - sum(share.reserved[resource] for share in shares)
@@ -251,6 +256,8 @@ def _move(shares: list[Share], resource: int, total: int, new_totals: bool) -> N
     if not (new_totals or any(short)):
         return
     ideal = _ideal(shares, resource, total, short)
+    if floors:
+        ideal = _with_floors(ideal, [share.used[resource] + share.wanted[resource] for share in shares], total)
     raised = [
         new_totals or (needs and _is_worth_it(share, resource, wish))
         for share, wish, needs in zip(shares, ideal, short, strict=True)
@@ -307,6 +314,24 @@ def _ideal(shares: list[Share], resource: int, total: int, short: list[bool]) ->
     for at, more in zip(growing, even_split(spare - evenly, len(growing)), strict=True):
         split[at] += more
     return split
+
+
+def _with_floors(split: list[int], need: list[int], total: int) -> list[int]:
+    """Move spare quota back to the groups that ``split`` leaves with less than an even share.
+
+    The rate limit spreads a large set of acquires over several seconds, one group after another. The groups that are
+    served first must not take the quota that the later ones are about to need. A group that needs more than an even
+    share does keep room to grow, in proportion to its excess.
+    """
+    even = even_split(total, len(split))
+    lacking = [max(min(fair, FLOOR_MAX) - own, 0) for own, fair in zip(split, even, strict=True)]
+    kept = [
+        fair if needs <= fair else needs + 2 * (needs - fair) + fair // 8
+        for needs, fair in zip(need, even, strict=True)
+    ]
+    taken = max_min_fair(sum(lacking), [max(own - keeps, 0) for own, keeps in zip(split, kept, strict=True)])
+    given = max_min_fair(sum(taken), lacking)
+    return [own - less + more for own, less, more in zip(split, taken, given, strict=True)]
 
 
 def even_split(total: int, parts: int) -> list[int]:

@@ -43,6 +43,18 @@ async def test_throttled_lock_set_keeps_its_locks_and_acquires_the_rest_later(
     assert (wire.count(Kind.ACQUIRE), wire.count(Kind.RELEASE)) == (len(names), 0)
 
 
+async def test_lock_set_counts_a_retry_delay_from_the_rejection_and_not_from_the_end_of_the_other_tries(
+    sim: Simulation, client: Client, wire: Wire
+) -> None:
+    names, core = [*wire.names_in(1, 2), *wire.names_in(2, 2)], client._link.core
+    throttle(wire, 8, group=1)
+    throttle(wire, 3, group=2)
+    began_ms = core.clock()
+    async with sim.skipping():
+        await client.lock_all(names, wait=10).acquire()
+    assert core.clock() - began_ms < 9000
+
+
 async def test_lock_set_that_is_throttled_beyond_its_wait_raises_throttled_and_holds_nothing(
     sim: Simulation, client: Client, other: Client, wire: Wire
 ) -> None:

@@ -18,6 +18,7 @@ import pytest
 
 from holdfast.core.refusals import SHARE_PAUSES_MS
 from holdfast.protocol.frames import QuotaShare
+from holdfast.protocol.levels import NEWEST
 from holdfast.protocol.tenants import PLANS
 from holdfast_shard.machine.quota_shares import Amounts, QuotaShares, Report, Usage
 from holdfast_shard.node.quotas import PROMPT_S, SCAN_S, WANTED_S
@@ -129,7 +130,7 @@ class Run:
             self._after(WAY_S, lambda: self._note(group, use))
 
     def _note(self, group: Group, use: Usage) -> None:
-        self.meta.report(Report(group.number, [use]))
+        self.meta.report(Report(group.number, [use]), NEWEST)
         for other in self.groups.values():
             for quota_share in self.meta.unreported(other.number):
                 self._after(WAY_S, partial(self._allot, other, quota_share))

@@ -10,6 +10,7 @@ from random import Random
 import pytest
 
 from holdfast.protocol.frames import GONE, QuotaShare
+from holdfast.protocol.levels import HARDENED, NEWEST
 from holdfast.protocol.tenants import Quotas
 from holdfast_shard.machine.quota_shares import QuotaShares, Report, ShareRow, Usage, even_split, max_min_fair
 
@@ -78,7 +79,7 @@ class World:
 
     def report(self, number: int) -> None:
         report = Report(number, [self.groups[number].use()])
-        self._send(lambda: self.meta.report(report))  # delivered to the meta leader at the time of arrival
+        self._send(lambda: self.meta.report(report, NEWEST))  # delivered to the meta leader at the time of arrival
 
     def carry(self, number: int) -> None:
         for quota_share in list(self.meta.unreported(number)):
@@ -324,3 +325,23 @@ def test_quota_is_split_evenly_or_by_max_min_fairness() -> None:
     assert max_min_fair(10, [1, 8, 8]) == [1, 4, 5]
     assert max_min_fair(100, [1, 8, 8]) == [1, 8, 8]
     assert max_min_fair(0, [1, 2]) == [0, 0]
+
+
+def targets_after(total: int, used: int, wanted: int, level: int) -> list[int]:
+    """Return the shares of four groups after the first of them has reported its usage."""
+    meta = QuotaShares((1, 2, 3, 4), {TENANT: quotas(total)})
+    meta.report(Report(1, [Usage(TENANT, 1, (used, 0, 0), (wanted, 0, 0))]), level)
+    return [meta.quota_share(TENANT, group).held for group in meta.groups]
+
+
+def test_group_within_its_even_share_of_a_small_total_takes_nothing_from_the_others() -> None:
+    assert targets_after(1000, 225, 0, HARDENED) == [250, 250, 250, 250]
+    assert targets_after(1000, 225, 0, HARDENED - 1) == [250, 97, 97, 96]
+
+
+def test_group_slightly_above_its_even_share_takes_little_from_the_others() -> None:
+    assert all(225 <= target < 250 for target in targets_after(1000, 250, 5, HARDENED)[1:])
+
+
+def test_growing_group_takes_from_a_large_total_before_it_rejects_a_request() -> None:
+    assert targets_after(100_000, 20_000, 0, HARDENED) == [25_000, 10_000, 10_000, 10_000]

@@ -18,6 +18,7 @@ import msgspec
 
 from holdfast._transport.base import Connector
 from holdfast._util.arguments import Seconds, ttl_ms_of
+from holdfast.core.channel import THROTTLE_BACKOFF_MS
 from holdfast.core.lock import HELD, LOST, Hold
 from holdfast.errors import (
     InvalidArgument,
@@ -152,9 +153,11 @@ class LockSetSteps(RecipeSteps):
                 raise error
             del delayed[1:]  # A single try needs the least of the rate, and shows whether the quota is used up.
         if isinstance(error, Throttled):
-            if error.retry_after_ms >= limit.left_ms:
+            # The error may be seconds old. Each group's channel knows how much of its delay is left.
+            pause_ms = min(attempts[at].hold.group.writes.free_ms for at in delayed) - self._link.core.clock()
+            if pause_ms >= limit.left_ms:
                 raise error
-            await self._link.pause(error.retry_after_ms / 1000)
+            await self._link.pause(max(pause_ms, THROTTLE_BACKOFF_MS) / 1000)
         for at in delayed:
             attempts[at] = Attempt(parallel, self._new_hold(self._names[at], 0))
         return granted
