@@ -246,7 +246,7 @@ def test_startup_failure_prints_reason_and_sets_exit_code(service: Service, tmp_
         (["--listen", "no.such.host.invalid:1"], "cannot listen on no.such.host.invalid:1"),
         (["--tls-cert", "NONE", "--tls-key", "NONE"], "cannot read certificate NONE"),
         (["--tls-cert", "JUNK", "--tls-key", "NONE"], "cannot read key NONE"),
-        (["--tls-cert", "JUNK", "--tls-key", "JUNK"], "both PEM"),
+        (["--tls-cert", "JUNK", "--tls-key", "JUNK"], "must contain a PEM certificate"),
         (["--tls-cert", "CERT", "--tls-key", "ENCRYPTED"], "is encrypted"),
     ],
 )

@@ -11,7 +11,16 @@ import pytest
 
 from holdfast.core.lease import GroupClient
 from holdfast_router.operations import local_link
-from holdfast_router.operations.requests import Acquire, Get, HoldLock, Release, Watch
+from holdfast_router.operations.requests import (
+    Acquire,
+    CreateSession,
+    EndSession,
+    Get,
+    HoldLock,
+    KeepSession,
+    Release,
+    Watch,
+)
 from holdfast_router.process import Router
 from tests.router.routers import OTHER, Node
 
@@ -130,3 +139,29 @@ async def test_link_is_kept_for_a_hold(node: Node, router: Router, resumable: bo
     del holding
     await until_dropped(router)
     assert not (await router.operations.get(node.caller(router), Get(name=asked.name))).held
+
+
+async def test_link_is_kept_for_a_waiter(node: Node, router: Router) -> None:
+    lock_id, caller = await acquired(node, router, "awaited"), node.caller(router)
+    waiting = asyncio.ensure_future(router.operations.acquire(caller, Acquire(name="awaited", wait_ms=60_000)))
+    async with asyncio.timeout(20):
+        while not (await router.operations.get(node.caller(router), Get(name="awaited"))).waiters:
+            pass
+        let_time_pass(router)
+        await router.operations.release(node.caller(router), Release(lock_id=lock_id))
+        assert (await waiting).lock_id != lock_id
+    caller.told(True)
+    await until_dropped(router)
+
+
+async def test_session_keeps_its_lock_when_its_link_is_dropped(node: Node, router: Router) -> None:
+    operations, caller = router.operations, node.caller(router)
+    session = (await operations.create_session(caller, CreateSession(ttl_ms=120_000))).session
+    await operations.acquire(caller, Acquire(name="in a session", session=session))
+    caller.told(True)
+    await until_dropped(router)
+    assert not (await operations.keep_session(node.caller(router), KeepSession(session=session))).lost
+    assert (await operations.get(node.caller(router), Get(name="in a session"))).held
+    await until_dropped(router)
+    await operations.end_session(node.caller(router), EndSession(session=session))
+    assert not (await operations.get(node.caller(router), Get(name="in a session"))).held

@@ -10,6 +10,7 @@ from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
 from typing import Any
 
+import httpx
 import msgspec
 import pytest
 
@@ -94,6 +95,36 @@ async def test_retry_gets_the_same_grant_after_a_crash_of_the_leader_or_the_whol
     other = (await operate(caller, REGISTER)).tokens[0]
     busy = await operate(caller, frame(1, section(other, 1, [Op(Kind.ACQUIRE, 1, "a")])))
     assert busy.statuses == bytes([Status.BUSY])
+
+
+@pytest.mark.long
+async def test_node_is_ready_only_while_it_has_a_leader_and_has_caught_up(cluster: Cluster) -> None:
+    async def until_readiness(status_code: int) -> str:
+        async with asyncio.timeout(60), httpx.AsyncClient(timeout=30, trust_env=False) as http:
+            while (response := await http.get(url)).status_code != status_code:
+                pass
+        return response.text
+
+    async def applied(caller: Caller) -> int:
+        return next(row["applied"] for row in (await caller.ask(Msg.STATUS, 0, b""))["groups"] if row["group"] == 1)
+
+    cluster.nodes[3].stop()
+    leader = await cluster.leader()
+    for _ in range(20):
+        client = (await operate(leader, REGISTER)).tokens[0]
+        acquires = [Op(Kind.ACQUIRE, seq, f"{client}/{seq}", ttl=600_000) for seq in range(1, 1001)]
+        await operate(leader, frame(1, section(client, 1, acquires)))
+    missed = await applied(leader)
+    cluster.nodes[3] = NodeProcess(cluster.root / "node-3", "--metrics", "127.0.0.1:0")
+    url = f"http://{cluster.nodes[3].line['metrics']}/readyz"
+    follower = Caller()
+    await follower.dial(cluster.addresses[2])
+    await follower.hello(cluster.formation)
+    await until_readiness(200)
+    assert await applied(follower) >= missed
+    for number in (1, 2):
+        cluster.nodes[number].stop(signal.SIGKILL)
+    assert "no leader" in await until_readiness(503)
 
 
 async def test_replacement_for_lost_disk_catches_up(cluster: Cluster) -> None:
