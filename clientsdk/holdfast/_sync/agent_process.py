@@ -16,6 +16,7 @@ from holdfast._sync.agent_threads import AgentLink, Answered
 from holdfast._sync.process import LOOK_MS, ProcessClient, ThreadLink
 from holdfast._transport.url import Address
 from holdfast._util.clock import boottime_ms
+from holdfast._util.process_id import PROCESS
 from holdfast.core.agent_pool import ConnectionLost
 from holdfast.core.backend import BackendHold
 from holdfast.core.lock import HELD, LOST
@@ -61,9 +62,9 @@ class AgentProcess(ProcessClient):
     @property
     def link(self) -> ThreadLink:
         agent = self._agent
-        is_current = agent is self._link
-        if agent is not None and is_current and not (agent.is_broken if agent.has_routers else agent.core.is_forked):
-            return agent
+        if agent is not None and agent is self._link:  # noqa: SIM102 - every lock takes this path three times
+            if not agent.is_broken if agent.has_routers else agent.core.owner == PROCESS[0]:
+                return agent
         if boottime_ms() >= self._return_ms:
             self._link = None  # Locks that are held through a router stay there.
         return super().link

@@ -3,7 +3,6 @@ changes."""
 
 from __future__ import annotations
 
-import os
 import threading
 from collections.abc import Callable, Coroutine
 from functools import partial, wraps
@@ -17,6 +16,7 @@ from holdfast._sync.process import ProcessClient, ThreadLink
 from holdfast._util.arguments import Seconds, wait_ms_of_call
 from holdfast._util.blocks import Block, watch_block, watched
 from holdfast._util.clock import boottime_ms
+from holdfast._util.process_id import this_process
 from holdfast.core.backend import BackendHold
 from holdfast.core.lock import IDLE, SessionOfLocks
 from holdfast.errors import AlreadyHeld, HoldfastError, InvalidArgument, LockTimeout, Unavailable
@@ -59,7 +59,8 @@ class Lock(BaseLock[threading.Thread]):
         self._process = process
         self._session = session
         self._max_hold_ms = max_hold_ms
-        self._pid = os.getpid()
+        self._owner = this_process()
+        """The marker of the process to which the grants of this object belong."""
         self._restarts = process.restarts
         self._asks = False
         """Whether a thread is about to acquire through this object, or is acquiring."""
@@ -84,9 +85,9 @@ class Lock(BaseLock[threading.Thread]):
         child."""
         if self._link is self._process.link or self._remaining():
             return
-        is_forked = self._pid != os.getpid()
+        is_forked = self._owner != this_process()
         if is_forked:
-            self._pid, self._sharing = os.getpid(), threading.RLock()
+            self._owner, self._sharing = this_process(), threading.RLock()
         with self._sharing:
             is_left_over = self._is_left_over
             if is_forked or is_left_over or not any(place._is_used for place in self._places):
@@ -260,13 +261,19 @@ class Lock(BaseLock[threading.Thread]):
         return True
 
     def _acquire(self, wait_ms: int | None) -> Self:
-        self._follow_link()
+        link = self._process.link
+        if self._link is not link:
+            self._follow_link()
         place = None
         try:
             with self._sharing:
-                place = self._place(threading.current_thread())
+                if self._taker is None and self._others is None and self._hold.state is IDLE and not self.in_block:
+                    self._taker = threading.current_thread()
+                    place = self
+                else:
+                    place = self._place(threading.current_thread())
                 place._asks = True
-            place._acquire_here(wait_ms)
+            place._acquire_here(wait_ms, link)
         except BaseException as error:
             if place is None:
                 raise  # this object itself may be in use by another thread
@@ -277,15 +284,17 @@ class Lock(BaseLock[threading.Thread]):
             raise
         return place
 
-    def _acquire_here(self, wait_ms: int | None) -> None:
-        """Acquire through this object itself. If the agent ends meanwhile, retry through a router if the URL names
-        one."""
-        if self._link is not self._process.link and not self._remaining():
+    def _acquire_here(self, wait_ms: int | None, link: ThreadLink) -> None:
+        """Acquire through this object itself. If the agent ends meanwhile, retry through a router if the URL names one.
+
+        ``link`` is the process's current link, which the caller has just looked up.
+        """
+        if self._link is not link and not self._remaining():
             self._relink()
         began_ms, definite = boottime_ms(), True
         while True:
             try:
-                self._run(self.take(wait_ms))
+                (link.run if self._link is link else self._run)(self.take(wait_ms))
                 break
             except HoldfastError as error:
                 error.definite = definite = definite and error.definite
@@ -337,17 +346,19 @@ class Lock(BaseLock[threading.Thread]):
         """Run a step that releases the caller's grant. The grant is released even if the step is interrupted."""
         place = before = None
         try:
-            place = self._mine()
+            is_plain = self._others is None and self._link is self._process.link
+            place = self if is_plain else self._mine()
             before = (place._taker, place._grants)
-            place._run(step(place))
+            (self._link.run if is_plain else place._run)(step(place))
         except BaseException:
             place = self._mine() if place is None else place
             with self._sharing:
                 if not place._is_reused_since(before):
                     self._take_back(place)
             raise
-        with self._sharing:
-            self._tidy()
+        if self._others:
+            with self._sharing:
+                self._tidy()
 
     def _is_reused_since(self, before: tuple[threading.Thread | None, int] | None) -> bool:
         """Return whether a call is acquiring through this object, or has done so since the state ``before`` was
@@ -431,7 +442,8 @@ class Lock(BaseLock[threading.Thread]):
 
     def __enter__(self) -> Self:
         block = watch_block(self)  # first, because other greenlets may run during the next steps
-        if self._link is not self._process.link:
+        link = self._process.link
+        if self._link is not link:
             self._follow_link()
         place, entered, asks = self, False, False
         try:
@@ -452,7 +464,7 @@ class Lock(BaseLock[threading.Thread]):
             place.handed_out = False
             if place._hold.state is IDLE or not place._remaining():
                 asks = place._asks = True
-                place._acquire_here(None)
+                place._acquire_here(None, link)
         except BaseException:
             if entered:
                 place._block, place.in_block = None, False
@@ -467,10 +479,11 @@ class Lock(BaseLock[threading.Thread]):
     ) -> None:
         place = before = None
         try:
-            place = self._entered_by(_getframe(1))
+            is_plain = self._others is None and self._link is self._process.link
+            place = self if is_plain else self._entered_by(_getframe(1))
             before, place._block = (place._taker, place._grants), None
             place._block_ends(kind)
-            lost = place._run(place.leave())
+            lost = (self._link.run if is_plain else place._run)(place.leave())
         except BaseException:
             place = self._entered_by(_getframe(1)) if place is None else place
             if not place._is_reused_since(before):
@@ -496,7 +509,7 @@ class Lock(BaseLock[threading.Thread]):
     def _end_interrupted_block(self) -> None:
         """Release this object's grant without waiting, because its block has ended without completing :meth:`leave`."""
         try:
-            if self._pid == os.getpid():  # else the grant is the parent's
+            if self._owner == this_process():  # else the grant is the parent's
                 self._take_back(self)
         finally:
             self._block, self.in_block = None, False

@@ -80,14 +80,14 @@ class AgentConnection:
     def _send(self, data: bytes, until_ms: float) -> None:
         while True:
             try:
-                data = data[self._stream.send(data, _DONTWAIT) :]
+                if (sent := self._stream.send(data, _DONTWAIT)) == len(data):
+                    return
+                data = data[sent:]
             except BlockingIOError:
                 writable = select.poll()
                 writable.register(self._stream, select.POLLOUT)
                 if not writable.poll(max(until_ms - boottime_ms(), 0.0)):
                     raise TimeoutError(errno.ETIMEDOUT, "the agent is not reading from its socket") from None
-            if not data:
-                return
 
     def _receive(self, number: int) -> tuple[int, bytes] | None:
         """Read from the socket once, and return the response to request ``number`` if it has arrived."""

@@ -107,7 +107,8 @@ class AgentCore:
         self.timeout_ms = timeout_ms
         self.clock = clock
         self._wall = wall
-        self._process, self._owner = process, process[0]
+        self._process, self.owner = process, process[0]
+        """The fork marker, and its value in the process that created the client."""
         self.pool = AgentPool(transport, clock, hello, self._note_loss, self._reclaim)
         self.new_id = count(1).__next__
         self.asked: set[AgentHold] = set()
@@ -136,11 +137,11 @@ class AgentCore:
     @property
     def is_forked(self) -> bool:
         """Whether this process is a fork of the one that created the client. Forks made by C code are detected too."""
-        return self._owner != self._process[0]
+        return self.owner != self._process[0]
 
     @property
     def closed(self) -> bool:
-        return self.pool.is_closed or self._owner != self._process[0]
+        return self.pool.is_closed or self.owner != self._process[0]
 
     @property
     def tenant(self) -> int:
@@ -178,7 +179,7 @@ class AgentCore:
             and now_ms < self.pool.read_ms + READ_MS
             and wall_ms - now_ms <= self._clocks.ahead_ms + JUMP_MS
             and asked_ms >= self.jumped_ms
-            and self._owner == self._process[0]
+            and self.owner == self._process[0]
             and not self.closing
         )
 
@@ -188,7 +189,7 @@ class AgentCore:
         self, kind: int, body: bytes, now_ms: float, limit_ms: float, way: Way | None = None
     ) -> Awaitable[bytes | HoldfastError]:
         """Send a request, unless the client is closing. See :meth:`AgentPool.request`."""
-        if self.closing or self._owner != self._process[0]:
+        if self.closing or self.owner != self._process[0]:
             return _closed()
         if now_ms > self._checked_ms + LOOK_MS:
             self.check_clocks()
@@ -201,7 +202,7 @@ class AgentCore:
 
         Without the retry, the agent would renew the lock for as long as this process lives.
         """
-        if self._owner != self._process[0]:
+        if self.owner != self._process[0]:
             return ClientClosed("the client belongs to the parent process")
         now_ms = self.clock()
         if self.closing:
