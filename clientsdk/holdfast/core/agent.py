@@ -121,6 +121,8 @@ class AgentCore:
         self.on_connection: Callable[[bool], None] = lambda connected: None
         self.is_watched = False
         """Whether the program has asked to be notified of lost locks."""
+        self.is_timer_passive = True
+        """Whether the timer runs even if the program hangs, so that its requests are no sign of life."""
         self._is_listening = False
         self._listening: Connection | None = None
         self.wake_ms = inf
@@ -365,7 +367,8 @@ class AgentCore:
             for at in range(0, len(holds), CLAIMS_PER_MESSAGE):
                 claim = _Reclaim(holds[at : at + CLAIMS_PER_MESSAGE], self.clock)
                 answer = await self.pool.request(
-                    AgentMsg.CLAIM, lambda: claim.encode(self.pool.instance, passive=True),  # noqa: B023 - used at once
+                    AgentMsg.CLAIM,
+                    lambda: claim.encode(self.pool.instance, passive=self.is_timer_passive),  # noqa: B023 - used at once
                     self.clock(), self.timeout_ms,
                 )  # fmt: skip
                 if isinstance(answer, HoldfastError):
