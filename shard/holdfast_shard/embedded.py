@@ -12,7 +12,6 @@ from typing import Final, NamedTuple
 
 from holdfast.protocol.frames import (
     QuotaShare,
-    Reason,
     StampedRaw,
     decode_batch,
     decode_raw_list,
@@ -46,22 +45,13 @@ class Holder(NamedTuple):
     lease: int
 
 
-class _Machine(LockMachine):
-    def expire(self, client: int, lease: int) -> None:
-        """Expire a lease as if its deadline had passed. This bypasses the log, so it is safe only without replicas."""
-        owner = self._lock_table.client(TENANT, client)
-        found = owner.leases.get(lease) if owner is not None else None
-        if found is not None and not found.dead:
-            self._lock_table.end_lease(found, found.revoked or int(Reason.EXPIRED))
-
-
 class _Group:
     def __init__(self, number: int, clock_ms: Callable[[], int], send: Send) -> None:
         plenty = PLANS["unlimited"].quotas
         share = QuotaShare(TENANT, 1, plenty.held, plenty.waiters, plenty.sessions)
         slots = tuple(range(GROUPS.index(number), SLOTS, len(GROUPS)))
         self.number = number
-        self.machine = _Machine(Genesis(CLUSTER, number, slots, (share,)))
+        self.machine = LockMachine(Genesis(CLUSTER, number, slots, (share,)))
         self.watches = Watches(number, self.machine)
         self.callers: dict[int, object] = {}
         """The connection (caller) that each client uses, by client number."""
@@ -159,5 +149,5 @@ class EmbeddedService:
     def expire(self, holder: Holder) -> None:
         group = self._groups[holder.group]
         group.tick()
-        group.machine.expire(holder.client, holder.lease)
+        group.machine.expire_unlogged(TENANT, holder.client, holder.lease)
         group.tick()

@@ -161,7 +161,7 @@ _CANDIDACIES: WeakKeyDictionary[Replica, float] = WeakKeyDictionary()
 def _lets_go_of_the_log_at_once(self: Compaction) -> Any:
     job = _BEGIN(self)
     if job is not None:
-        self._journal.release(self.group, self._replica.engine.applied_index)
+        self._journal.release(self.group, self._replica.log.applied_index)
     return job
 
 
@@ -176,7 +176,7 @@ def _keeps_any_tail(self: Log, index: int, term: int) -> None:
 
 
 def _applies_what_is_on_its_disk(self: Replica, applied: list[tuple[int, Applied]], now: float) -> bool:
-    if self.durability.index > self.engine.applied_index:
+    if self.durability.index > self.log.applied_index:
         self.applier.run(applied)
     return _WORK(self, applied, now)
 
@@ -280,6 +280,11 @@ MUTANTS = (
     Mutant(
         "a spare follower waits for the next entry", Promise.ANSWERED,
         patch(MultiRaftHost, "wake_at", lambda self, group, at: None), (_SPARE,),
+    ),
+    Mutant(
+        "a follower applies only full batches", Promise.ANSWERED,
+        patch(Replica, "_must_apply", lambda self, now: self.leading or self.applier.has_batch()),
+        (Selection(("tests/shard/raft/test_follower_batches.py",)),),
     ),
     Mutant(
         "every follower is spare", Promise.ANSWERED,

@@ -6,9 +6,10 @@ replicas' digest, so it must not change within a level.
 
 from __future__ import annotations
 
-from .base import Control, EntryResult, NewerRelease, ReadBudget, build_entry
-from .lock_machine import Genesis, LockMachine
+from .base import ReadBudget, build_entry
+from .lock_machine import LockMachine
 from .meta import META_GROUP, MetaMachine
+from .records import Control, EntryResult, Genesis, NewerRelease
 from .row_table import Observer
 from .rows import Lock
 

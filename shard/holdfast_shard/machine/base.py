@@ -13,11 +13,8 @@ from __future__ import annotations
 import struct
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from dataclasses import dataclass
 from hashlib import blake2b
-from typing import Annotated
-
-import msgspec
+from typing import Final
 
 from holdfast.protocol import levels
 from holdfast.protocol.frames import (
@@ -32,40 +29,28 @@ from holdfast.protocol.frames import (
 from holdfast.protocol.levels import NEWEST
 from holdfast.protocol.limits import READ_BYTES_PER_GROUP_REQUEST_MAX, READ_ROWS_PER_GROUP_REQUEST_MAX
 
+from .records import Control, EntryResult, LogPosition, NewerRelease
 from .timers import Timers
 
-PLAIN_VERSION = 1
-CONTROL_VERSION = 2
+__all__ = [
+    "CHECKPOINT_STRIDES", "BaseMachine", "Control", "Entry", "EntryResult", "LogPosition", "NewerRelease", "ReadBudget",
+    "all_answered", "build_entry", "parse_entry", "whole",
+]  # fmt: skip
+
+PLAIN_VERSION: Final = 1
+CONTROL_VERSION: Final = 2
 """The version of an entry that has a ``Control`` record after its group requests."""
-_HEAD = struct.Struct("<BQQI")
-_LENGTH = struct.Struct("<I")
-_POSITION = struct.Struct("<QQ")
-LogPosition = Annotated[int, msgspec.Meta(ge=0, lt=1 << 62)]
-"""A Raft index or term in a snapshot. A value outside this range means that the snapshot is damaged."""
-_CONTROL = struct.Struct("<HQ")
-CHECKPOINT_STRIDES = (16, 256, 4096, 65536)
+_HEAD: Final = struct.Struct("<BQQI")
+_LENGTH: Final = struct.Struct("<I")
+_POSITION: Final = struct.Struct("<QQ")
+_CONTROL: Final = struct.Struct("<HQ")
+_EMPTY_DIGEST: Final = blake2b(digest_size=16)
+CHECKPOINT_STRIDES: Final = (16, 256, 4096, 65536)
 """The intervals, in log entries, at which a replica saves its digest for comparison with other replicas.
 
 Busy replicas are never observed at the same index. However, at any load there is one interval for which they have saved
 a digest at the same index.
 """
-
-
-class NewerRelease(Exception):
-    """An entry or snapshot was written by a newer release. The replica must stop, because skipping the data would make
-    it diverge from the others."""
-
-
-@dataclass(frozen=True, slots=True)
-class Control:
-    """A leader's instructions to its group: a level to upgrade to, and a timestamp that sets a lower bound for the
-    group's token and client counters.
-
-    A field that is 0 has no effect.
-    """
-
-    level: int = 0
-    stamp: int = 0
 
 
 Entry = tuple[int, int, list[bytes], Control | None]
@@ -120,20 +105,9 @@ def parse_entry(payload: bytes) -> Entry | None:
     return (term, elapsed_ms, group_requests, control) if at == len(payload) else None
 
 
-class EntryResult(msgspec.Struct):
-    """The result of applying a log entry. ``answers`` has one encoded ``list[Answers]`` per group request, in order."""
-
-    answers: list[bytes] = []
-    events: list[Event] = []
-    refused: bool = False
-    """Whether the log entry was ignored because it was malformed, was already applied, or was built in another term."""
-
-
 class ReadBudget:
     """The rows and bytes that the reads of one request may still use, so that no request keeps a group busy for
     long."""
-
-    __slots__ = ("bytes_left", "rows_left")
 
     def __init__(self) -> None:
         self.rows_left = READ_ROWS_PER_GROUP_REQUEST_MAX
@@ -239,17 +213,20 @@ class BaseMachine(ABC):
             if self.on_term is not None:
                 self.on_term(term)
             self.term, self.base_ms = term, self.clock_ms
-        result = EntryResult(refused=payload is not None) if parsed is None else self._apply(term, *parsed)
-        digest = blake2b(self.digest, digest_size=16)
-        digest.update(_POSITION.pack(index, term))
-        if payload is not None:
-            digest.update(payload)
-        if parsed is not None and parsed[3] is not None:
-            digest.update(encode([self.level, self.stamp]))
-        for answers in result.answers:
-            digest.update(answers)
+        control: Control | None = None
+        if parsed is None:
+            result = EntryResult(refused=payload is not None)
+        else:
+            stamped_term, elapsed_ms, group_requests, control = parsed
+            result = self._apply(term, stamped_term, elapsed_ms, group_requests, control)
+        parts = [self.digest, _POSITION.pack(index, term), payload or b""]
+        if control is not None:
+            parts.append(encode([self.level, self.stamp]))
+        parts += result.answers
         if result.events:
-            digest.update(encode(result.events))
+            parts.append(encode(result.events))
+        digest = _EMPTY_DIGEST.copy()
+        digest.update(b"".join(parts))
         self.digest, self.digest_index = digest.digest(), index
         for stride in CHECKPOINT_STRIDES:
             if index % stride:
@@ -266,7 +243,7 @@ class BaseMachine(ABC):
         self._advance(self.clock_ms)
         if control is not None:
             self._apply_control(control)
-        answers = list(map(self._group_request, group_requests))
+        answers = [self._group_request(group_request) for group_request in group_requests]
         return EntryResult(answers, self._finish())
 
     def _apply_control(self, control: Control) -> None:
@@ -287,7 +264,7 @@ class BaseMachine(ABC):
             batches: Sequence[Stamped] = decode(group_request)
         except UNREADABLE:
             return encode([])
-        return encode(list(map(self._batch, batches)))
+        return encode([self._batch(stamped) for stamped in batches])
 
     def read(self, group_request: bytes, budget: ReadBudget | None = None) -> bytes:
         """Execute the reads of a group request without changing the state.

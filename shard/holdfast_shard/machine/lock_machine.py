@@ -3,9 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
-from dataclasses import dataclass
 from hashlib import blake2b
-from typing import Any
+from typing import Any, Final
 
 from holdfast.protocol import limits
 from holdfast.protocol.frames import (
@@ -15,13 +14,13 @@ from holdfast.protocol.frames import (
     LockView,
     OperationBatch,
     Options,
-    QuotaShare,
+    Reason,
     Stamped,
     Status,
     Totals,
     encode,
 )
-from holdfast.protocol.levels import COORDINATING, DELEGATING, HARDENED, NEWEST, REVOKING
+from holdfast.protocol.levels import COORDINATING, DELEGATING, HARDENED, REVOKING
 from holdfast.protocol.limits import (
     CLAIM_NAMES_PER_BATCH_MAX,
     OPERATIONS_PER_BATCH_MAX,
@@ -37,28 +36,16 @@ from .expiry import Expiry
 from .inspection import Inspection, Place
 from .lock_table import LockTable
 from .quota_shares import Amounts, Usage
+from .records import Genesis
 from .responses import PLAIN_OPTIONS, refused
 from .row_table import Observer
 from .rows import Answer, Client, Tenant
 from .snapshot import VERSION, VERSION_OF_LEVEL_1, Export, canonical
 from .work import UNLIMITED
 
-SHOWN_PER_ENTRY_MAX = 1000
+SHOWN_PER_ENTRY_MAX: Final = 1000
 """The maximum number of locks that one log entry reports to the observer as changed because their session was
 revoked."""
-
-
-@dataclass(frozen=True, slots=True)
-class Genesis:
-    """The initial state of a group, which is the same on every replica. ``slots`` lists the slots that the group
-    owns."""
-
-    cluster: str
-    group: int
-    slots: tuple[int, ...]
-    quota_shares: tuple[QuotaShare, ...] = ()
-    level: int = NEWEST
-    """The level at which the group's log starts."""
 
 
 class LockMachine(BaseMachine):
@@ -140,6 +127,13 @@ class LockMachine(BaseMachine):
         """
         tenant = self._lock_table.tenants.get(number)
         return 0 if tenant is None else tenant.work
+
+    def expire_unlogged(self, tenant: int, client: int, lease: int) -> None:
+        """Expire a lease as if its deadline had passed. This bypasses the log, so it is safe only without replicas."""
+        owner = self._lock_table.client(tenant, client)
+        found = owner.leases.get(lease) if owner is not None else None
+        if found is not None and not found.dead:
+            self._lock_table.end_lease(found, found.revoked or int(Reason.EXPIRED))
 
     # Batches.
 

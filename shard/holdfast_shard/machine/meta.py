@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from hashlib import blake2b
 from itertools import chain
-from typing import Any
+from typing import Any, Final
 
 import msgspec
 
@@ -34,42 +34,25 @@ from holdfast.protocol.tenants import OPERATOR, Quotas
 from holdfast.protocol.usage import TENANTS_PER_READ_MAX, WITH_KEYS, decode_router_report
 
 from .audit import ALL
-from .base import BaseMachine, LogPosition, ReadBudget, all_answered, whole
+from .base import BaseMachine, ReadBudget, all_answered, whole
 from .key_use import KeyUse
 from .quota_shares import QuotaShares, decode_report, decode_share_rows
+from .records import MetaHead
 from .snapshot import check_level, check_version
 from .tenancy import Tenancy
 from .text_rules import TextRules
 
-META_GROUP = 0
+META_GROUP: Final = 0
 """The number of the meta group. All other groups store locks."""
-SNAPSHOT_VERSION = 4
+SNAPSHOT_VERSION: Final = 4
 SNAPSHOT_VERSION_OF_LEVEL_1 = 3
-ADDRESS_BYTES_MAX = 256
-SHARES_PER_CHUNK = 5000
-_PLAIN = Options()
+ADDRESS_BYTES_MAX: Final = 256
+SHARES_PER_CHUNK: Final = 5000
+_PLAIN: Final = Options()
 
 
-class MetaHead(msgspec.Struct, array_like=True):
-    """The header of a meta snapshot. The version must always remain the first field."""
-
-    version: int
-    index: LogPosition
-    term: LogPosition
-    base_ms: int
-    clock_ms: int
-    digest: bytes
-    digest_index: int
-    # From level 2 on:
-    level: int = 1
-    stamp: int = 0
-    # From level 4 on:
-    key_use_rows: int = 0
-    """The number of rows with API key usage. These rows are at the end of the snapshot."""
-
-
-_decode_head = decoder(MetaHead)
-_decode_count = decoder(int)
+_decode_head: Final = decoder(MetaHead)
+_decode_count: Final = decoder(int)
 replace = msgspec.structs.replace
 
 

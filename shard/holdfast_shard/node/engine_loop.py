@@ -7,8 +7,10 @@ were measured a sync costs less than waking a thread (``docs/internals/adr/0003-
 from __future__ import annotations
 
 import asyncio
+import heapq
 from collections.abc import Callable
 from math import inf
+from typing import Final
 
 from holdfast.protocol.stream import turn_end
 from holdfast.servers.telemetry.histogram import Durations, recent_durations
@@ -23,21 +25,21 @@ from ..raft.snapshots import SnapshotStore
 from .environment import NodeEnvironment
 from .service import GroupService
 
-SNAPSHOT_STEP_S = 0.002
+SNAPSHOT_STEP_S: Final = 0.002
 """The longest time that one step of writing a snapshot may block the event loop."""
-SNAPSHOT_PAUSE_S = 0.010
+SNAPSHOT_PAUSE_S: Final = 0.010
 """The pause between two snapshot steps, which limits a snapshot to a sixth of a core.
 
 All replicas of a group start their snapshots at the same log entry and must keep serving meanwhile. A million rows take
 about twenty seconds, during which the log keeps growing.
 """
-TURNS_MAX = 8
+TURNS_MAX: Final = 8
 """The maximum number of consecutive engine and journal rounds before the loop returns to the sockets."""
-TURN_S = 0.01
+TURN_S: Final = 0.01
 """The time limit for consecutive rounds, so that a busy leader still notices votes and broken connections."""
-MARK_AFTER_S = 1.0
+MARK_AFTER_S: Final = 1.0
 """The idle time after which the journal writes a sync record to prove that all earlier records are durable."""
-TIMER_MIN_S = 0.001
+TIMER_MIN_S: Final = 0.001
 """The shortest timer delay. Event loops have millisecond resolution, so a shorter timer could fire early and spin."""
 
 
@@ -45,8 +47,9 @@ class EngineLoop:
     """Owns and drives the Raft engine, the journal and the state machines of one node.
 
     Each turn passes the pending input through the engine and the journal, and sends the resulting messages.
-    ``on_progress`` is called after each turn with the groups whose replicas have changed. ``on_fatal`` is called once
-    if the node cannot continue.
+    ``on_results`` is called before each sync, with the services whose replies must not wait for it. ``on_progress`` is
+    called after each turn with the groups whose replicas have changed, and must send the output of the services in
+    ``active``. ``on_fatal`` is called once if the node cannot continue.
     """
 
     def __init__(
@@ -59,6 +62,7 @@ class EngineLoop:
         fresh: bool,
         stamp: Callable[[], int],
         on_messages: Callable[[dict[int, list[bytes]]], None],
+        on_results: Callable[[list[GroupService]], None],
         on_progress: Callable[[set[int]], None],
         on_fatal: Callable[[BaseException], None],
     ) -> None:
@@ -67,12 +71,13 @@ class EngineLoop:
         self._now = surroundings.monotonic
         disk = surroundings.disk
         self._on_messages = on_messages
+        self._on_results = on_results
         self._on_progress = on_progress
         self._on_fatal = on_fatal
         self._scheduled = False
         self._stopped = False
         self._idle_until = 0.0
-        """The time at which a group service or the journal next needs a turn. The Raft host's next turn is tracked
+        """The time at which an active service or the journal next needs a turn. The Raft host's next turn is tracked
         separately, in its `wakeup` property."""
         self._timer: asyncio.TimerHandle | None = None
         self._timer_at = inf
@@ -108,10 +113,20 @@ class EngineLoop:
         )
         self._levels = {group: machine.level for group, machine in self.machines.items()}
         """The last known level of each group. A new level is reported as a change of that group."""
+        self.active: list[GroupService] = []
+        """The services that have work or output. A turn visits only these."""
         self.services = {
-            group: GroupService(group, self.host.replicas[group], self.machines[group], self.host.propose, stamp)
+            group: GroupService(
+                group, self.host.replicas[group], self.machines[group], self.host.propose, stamp, self.active
+            )
             for group in members
         }
+        self._alarms: list[tuple[float, int]] = []
+        """A heap of (time, group) pairs, at which the services that are not active must be visited."""
+        self._alarm_of = dict.fromkeys(members, inf)
+        """The time of each group's valid alarm. It is never after the service's turn is due, but often before."""
+        self.has_usage_news = False
+        """Whether a group that this node leads has quota usage to report urgently. The node resets this."""
 
     def wake(self) -> None:
         """Schedule a turn for the end of this event loop iteration, so that it handles all input of the iteration."""
@@ -148,12 +163,12 @@ class EngineLoop:
         if not journal.marked and began >= self._synced_at + MARK_AFTER_S:
             # Append the sync record before the engine's step, which registers every write that needs a sync.
             journal.mark()
+        self._run_alarms(now)
         for _ in range(TURNS_MAX):
             host.step(now)
             if host.applied:
                 self._deliver_applied(now)
-            # Most groups are idle, and one comparison is enough to skip each of them.
-            for service in self.services.values():
+            for service in self.active:
                 if service.due_at <= now:
                     service.turn(now)
             host.step(now)
@@ -161,6 +176,8 @@ class EngineLoop:
             if messages := host.take_messages():
                 self._on_messages(messages)
             if journal.appended > journal.durable:
+                if self._has_results():
+                    self._on_results(self.active)
                 began_sync = self._now()
                 journal.flush()
                 journal.sync()
@@ -168,6 +185,9 @@ class EngineLoop:
                 self.recent_syncs.append(now - began_sync)
                 self.syncs.add(now - began_sync)
                 host.synced(journal.durable, now)
+                # A follower acknowledges before the step in which it applies entries.
+                if messages := host.take_messages():
+                    self._on_messages(messages)
                 host.step(now)
                 if messages := host.take_messages():
                     self._on_messages(messages)
@@ -183,26 +203,60 @@ class EngineLoop:
         self._on_progress(changed)
         self._schedule_next_turn(changed, now)
 
+    def _has_results(self) -> bool:
+        return any(bool(service.replies or service.events) for service in self.active)
+
     def _deliver_applied(self, now: float) -> bool:
         """Pass the applied entries to their group services. Return whether any service now has more work."""
         more = False
         for group, entry in self.host.take_applied():
-            more = self.services[group].applied(entry, now) or more
-            if self.machines[group].level != self._levels[group]:
-                self._levels[group] = self.machines[group].level
+            service = self.services[group]
+            more = service.applied(entry, now) or more
+            machine = service.machine
+            if machine.level != self._levels[group]:
+                self._levels[group] = machine.level
                 self.host.changed.add(group)
+            if isinstance(machine, LockMachine) and machine.noteworthy and self.host.replicas[group].ready:
+                self.has_usage_news = True
         return more
 
+    def _run_alarms(self, now: float) -> None:
+        """Activate the services whose turn is due, and postpone the alarms that turn out to be early."""
+        while self._alarms and self._alarms[0][0] <= now:
+            at, group = heapq.heappop(self._alarms)
+            if at == self._alarm_of[group]:
+                self._alarm_of[group] = inf
+                service = self.services[group]
+                if service.due_at <= now:
+                    service.activate()
+                    self._idle_until = 0.0
+                else:
+                    self._set_alarm(service)
+
+    def _set_alarm(self, service: GroupService) -> None:
+        if service.due_at < self._alarm_of[service.group]:
+            self._alarm_of[service.group] = service.due_at
+            heapq.heappush(self._alarms, (service.due_at, service.group))
+
     def _schedule_next_turn(self, changed: set[int], now: float) -> None:
-        """Compute when the next turn is due, and set the timer."""
+        """Remove the idle services from ``active``, compute when the next turn is due, and set the timer."""
         at = inf if self.journal.marked else self._synced_at + MARK_AFTER_S
-        for service in self.services.values():
+        visited = self.active.copy()
+        self.active.clear()
+        for service in visited:
+            service.is_active = False
             if service.due_at <= now:
                 service.rest(now)
-            if service.due_at < at:
-                at = service.due_at
+            if service.due_at <= now:
+                service.activate()
+                at = 0.0
+            else:
+                self._set_alarm(service)
+                if service.watches is not None and service.watches.undelivered:
+                    service.activate()
         for group in changed:
-            self.services[group].due_at = at = 0.0
+            self.services[group].wake()
+            at = 0.0
         self._idle_until = at
         self._arm(now)
 
@@ -213,6 +267,8 @@ class EngineLoop:
         cost an extra event loop iteration.
         """
         at = min(self.host.wakeup, self._idle_until)
+        if self._alarms:
+            at = min(at, self._alarms[0][0])
         if at <= now:
             self.wake()
         elif at < self._timer_at:
@@ -227,6 +283,7 @@ class EngineLoop:
         self._timer, self._timer_at = None, inf
         # Often the timer fires only to advance lease time, and no turn is needed.
         self.host.count_time(now)
+        self._run_alarms(now)
         self._arm(now)
 
     def _write_snapshot(self, job: SnapshotJob) -> None:

@@ -10,6 +10,7 @@ from collections import OrderedDict
 from collections.abc import Callable
 from functools import partial
 from itertools import islice
+from typing import Final
 
 from msgspec.structs import replace
 
@@ -35,24 +36,28 @@ from holdfast.protocol.messages import (
     decode_watch,
     refusal_of,
 )
-from holdfast.protocol.stream import Connection
+from holdfast.protocol.stream import Connection, turn_end
 from holdfast.protocol.tls import Certificates, names_shown, node_name, router_name
 from holdfast.servers.connections import Acceptor, NewConnections, host_of
 
 from ..formation import Formation
 from .environment import Clocks
-from .service import GroupService, Sender, Told, read_group_request
+from .requests import Sender
+from .service import GroupService, Told, read_group_request
 from .timing import Timing
 
-REMIND_EVERY_S = 1.0
+REMIND_EVERY_S: Final = 1.0
 """The minimum interval between reminders to a router that it has missed events.
 
 After a reminder, all of the router's clients poll for their pending results. A router that often stops reading, because
 a few clients receive large responses, must not trigger that every time.
 """
-ROUTES_KEPT = 100_000
+ROUTES_KEPT: Final = 100_000
 """The number of client routes per group above which eviction starts. Only the routes of clients that the group has
 forgotten are evicted."""
+
+_OPS: Final = int(Msg.OPS)
+_ANSWERS: Final = int(Msg.ANSWERS)
 
 Client = tuple[int, int]
 """A client's identity within a group: (tenant, client number)."""
@@ -119,6 +124,7 @@ class Listener:
         self._clocks = clocks
         self._on_level = on_level
         self._loop = asyncio.get_running_loop()
+        self._turn_end = turn_end()
         self._new = NewConnections("node")
         self._acceptor = Acceptor(
             self._accept, tls=(lambda: tls.listening) if tls is not None else None, on_failed=self._new.log_refused
@@ -253,7 +259,7 @@ class Listener:
         if group_request.traceparent:
             group_request = replace(group_request, timing=Timing(group_request.traceparent, self._clock))
         self._learn(group, caller, senders)
-        if kind == Msg.OPS:
+        if kind == _OPS:
             service.write(group_request)
         else:
             service.read(group_request)
@@ -272,6 +278,7 @@ class Listener:
             self._refuse_watch(caller, group, request, Code.BAD_MESSAGE, f"invalid watch request: {error}")
             return
         service.watches.ask(caller, request, asked, service.leading_term)
+        service.activate()
         self._on_input()
 
     def _on_levels(self, connection: Connection, kind: int, group: int, request: int, body: bytes) -> None:
@@ -296,7 +303,7 @@ class Listener:
         for sender in senders:
             key = (sender.tenant, sender.batch.client)
             before = routes.get(key)
-            if before is caller or not machine.knows(*key):
+            if before is caller or not machine.knows(key[0], key[1]):
                 continue
             if before is not None:
                 former[key] = before
@@ -411,27 +418,39 @@ class Listener:
 
     # Output.
 
-    def answer(self) -> None:
-        """Send the pending replies, events and watch notices of all group services."""
-        for group, service in self._services.items():
-            if service.replies:
-                replies, service.replies = service.replies, []
-                for reply in replies:
-                    caller = reply.caller
-                    assert isinstance(caller, Caller)
-                    if reply.timing is not None:
-                        caller.connection.send(Msg.TIMES, group, reply.request, encode(reply.timing.answered()))
-                    if reply.answers is not None:
-                        caller.connection.send(Msg.ANSWERS, group, reply.request, reply.answers)
-                    elif reply.refusal is not None:
-                        self._refuse(caller.connection, reply.request, reply.refusal, group)
-            if service.events:
-                events, service.events = service.events, []
-                self._send_events(group, events)
+    def answer(self, services: list[GroupService]) -> None:
+        """Send the pending replies, events and watch notices of these group services at the end of the turn."""
+        for service in services:
+            self._send_results(service)
             if service.watches is not None and service.watches.busy:
                 for notice in service.take_notices(service.watches, _listens):
                     assert isinstance(notice.caller, Caller)
-                    notice.caller.connection.send(Msg.WATCHED, group, notice.request, encode(notice.watched))
+                    notice.caller.connection.send(Msg.WATCHED, service.group, notice.request, encode(notice.watched))
+
+    def answer_now(self, services: list[GroupService]) -> None:
+        """Send the pending replies and events immediately, with one write for each router."""
+        for service in services:
+            self._send_results(service)
+        flushes = self._turn_end.flushes
+        while flushes:
+            flushes.pop(0)()
+
+    def _send_results(self, service: GroupService) -> None:
+        group = service.group
+        if service.replies:
+            replies, service.replies = service.replies, []
+            for reply in replies:
+                caller = reply.caller
+                assert isinstance(caller, Caller)
+                if reply.timing is not None:
+                    caller.connection.send(Msg.TIMES, group, reply.request, encode(reply.timing.answered()))
+                if reply.answers is not None:
+                    caller.connection.send(_ANSWERS, group, reply.request, reply.answers)
+                elif reply.refusal is not None:
+                    self._refuse(caller.connection, reply.request, reply.refusal, group)
+        if service.events:
+            events, service.events = service.events, []
+            self._send_events(group, events)
 
     def _send_events(self, group: int, events: list[Event]) -> None:
         routes, former = self._routes[group], self._former[group]

@@ -6,6 +6,7 @@ import asyncio
 import logging
 from collections.abc import Callable, Iterable
 from functools import partial
+from typing import Final
 
 from holdfast.protocol.errors import VersionMismatch, WrongCluster
 from holdfast.protocol.levels import KNOWN
@@ -17,6 +18,8 @@ from holdfast.servers.links import Dialer
 
 from ..formation import Formation
 from .environment import Clocks
+
+_PEER: Final = int(Msg.PEER)
 
 log = logging.getLogger("holdfast.node")
 
@@ -66,7 +69,7 @@ class Peers:
             if connection is not None:
                 for bundle in bundles:
                     # Send immediately, not at the end of the turn, so that the followers write while this node syncs.
-                    connection.send_now(Msg.PEER, 0, 0, bundle)
+                    connection.send_now(_PEER, 0, 0, bundle)
 
     @property
     def connections(self) -> set[Connection]:

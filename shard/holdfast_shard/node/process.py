@@ -122,6 +122,7 @@ class Node:
             fresh=self._fresh,
             stamp=self._stamp,
             on_messages=self.peers.send,
+            on_results=lambda services: self.listener.answer_now(services),  # noqa: PLW0108 - created below
             on_progress=self._progress,
             on_fatal=self._fatal,
         )
@@ -335,7 +336,7 @@ class Node:
             self._fatal(error)
 
     def _progress(self, changed: set[int]) -> None:
-        self.listener.answer()
+        self.listener.answer(self.engine.active)
         if changed:
             self._report_changes(changed)
         if self._meta is not None and (self._meta.applied_index != self._meta_index or META_GROUP in changed):
@@ -344,8 +345,8 @@ class Node:
             self._fresh = False
             note_caught_up(self._disk)
             log.info("this replacement has caught up and takes part in elections")
-        if any(self._reporter.noteworthy):
-            self._reporter.after_turn()
+        if self.engine.has_usage_news:
+            self.engine.has_usage_news = self._reporter.after_turn()
 
     def _report_changes(self, changed: set[int]) -> None:
         """Log the role changes in these groups, and send the new roles to routers and to the quota balancer."""

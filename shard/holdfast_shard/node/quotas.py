@@ -26,7 +26,8 @@ from holdfast.servers.links import Dialer
 from ..formation import Formation
 from ..machine import META_GROUP, LockMachine, Machine, MetaMachine
 from ..machine.quota_shares import NOTHING, Amounts, Report, Usage, decode_report, is_nearly_used
-from .service import GroupRequest, GroupService, Replica
+from .requests import GroupRequest
+from .service import GroupService, Replica
 
 GATHER_S = 0.005
 """The time for which reports and quota shares are collected, so that several fit in one log entry."""
@@ -315,9 +316,6 @@ class UsageReporter:
             for group, machine in machines.items()
             if isinstance(machine, LockMachine)
         }
-        self.noteworthy = [group.machine.noteworthy for group in self._groups.values()]
-        """For each group, the tenants whose usage must be reported urgently. While all these sets are empty,
-        :meth:`after_turn` has nothing to do."""
         self._send = send
         self._now = now
         self._timer: asyncio.TimerHandle | None = None
@@ -330,14 +328,22 @@ class UsageReporter:
         self._listened = True
         self._arm(0.0)
 
-    def after_turn(self) -> None:
-        """Report the urgent usage changes after an engine turn, without waiting for the next scan."""
+    def after_turn(self) -> bool:
+        """Report the urgent usage changes after an engine turn, without waiting for the next scan.
+
+        Return whether changes remain for a later turn, because their group has just sent a report.
+        """
         if not self._listened:
-            return
+            return False
         now = self._now()
+        remain = False
         for group in self._groups.values():
-            if group.machine.noteworthy and now >= group.prompt_at and group.leads():
-                self._report(group, group.machine.take_noteworthy(), now)
+            if group.machine.noteworthy and group.leads():
+                if now >= group.prompt_at:
+                    self._report(group, group.machine.take_noteworthy(), now)
+                else:
+                    remain = True
+        return remain
 
     def _scan(self) -> None:
         began = self._now()

@@ -9,14 +9,12 @@ from __future__ import annotations
 
 import logging
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from math import ceil, inf
-from typing import Protocol
-
-import msgspec
+from typing import Final, Protocol
 
 from holdfast.protocol.errors import BadMessage, Code, TooLarge
-from holdfast.protocol.frames import UNREADABLE, Event, decode_raw_list, decoder, encode
+from holdfast.protocol.frames import UNREADABLE, Event, decoder, encode
 from holdfast.protocol.levels import REVOKING
 from holdfast.protocol.limits import (
     BATCHES_PER_GROUP_REQUEST_MAX,
@@ -32,85 +30,32 @@ from ..machine import META_GROUP, Control, EntryResult, LockMachine, Machine, Re
 from ..raft import Applied, NotLeader, Proposal
 from .handovers import Handovers
 from .labels import refusal_of_labels
-from .timing import Timing
+from .requests import GroupRequest, Reply, Sender, shortest_wait_s
 from .watches import Notice, Watches
 
-ENTRIES_IN_FLIGHT_MAX = 4
-PENDING_BYTES_MAX = 32 << 20
-PENDING_REQUESTS_MAX = 16_384
-PENDING_RETRY_MS = 100
+ENTRIES_IN_FLIGHT_MAX: Final = 4
+PENDING_BYTES_MAX: Final = 32 << 20
+PENDING_REQUESTS_MAX: Final = 16_384
+PENDING_RETRY_MS: Final = 100
 """The retry delay after an overload. It is the time that a full queue takes to drain on the slowest supported disk."""
 
-TICK_S = 1.0
+TICK_S: Final = 1.0
 """The interval at which the leader of an idle group writes an empty entry while the group has deadlines.
 
 The next leader resumes the group clock from the last entry, so the time since that entry is added to every deadline.
 """
-EARLY_TICK_S = 0.25
+EARLY_TICK_S: Final = 0.25
 """The interval for ``EARLY_MS`` after a change of leader, so that several changes in a row lose little time."""
-EARLY_MS = 10_000
-TICK_GAP_MIN_S = 0.1
+EARLY_MS: Final = 10_000
+TICK_GAP_MIN_S: Final = 0.1
 """The shortest time between an entry and the next tick. A busy group therefore writes no ticks."""
 
-READ_RETRY_MS = 100
-_NO_ANSWERS = encode([])
+READ_RETRY_MS: Final = 100
+_NO_ANSWERS: Final = encode([])
 
 Told = Callable[[Refusal | None], None]
 
 log = logging.getLogger("holdfast.node")
-
-
-class GroupRequest(msgspec.Struct, frozen=True):
-    """A queued request for one group. ``caller`` identifies where to send the reply, and is None if none is needed."""
-
-    caller: object
-    request: int
-    body: bytes
-    arrived: float = 0.0
-    """The arrival time in seconds, on the engine loop's clock."""
-    time_left_ms: Sequence[int] = ()
-    """The time limit of each original batch, counted from ``arrived``. Zero or an empty list means no limit."""
-    late_at: float = inf
-    """The earliest deadline of any batch in ``body``."""
-    kept: tuple[int, ...] | None = None
-    """The original positions of the batches that remain in ``body``, or None if no batch was dropped."""
-    traceparent: str = ""
-    timing: Timing | None = None
-    """The timestamps for tracing. The listener sets this if the request has a ``traceparent``."""
-
-    def awaited(self, now: float) -> GroupRequest:
-        """Return this request without the batches whose deadlines have passed."""
-        if now < self.late_at:
-            return self
-        batches: list[msgspec.Raw] = []
-        kept: list[int] = []
-        before = range(len(self.time_left_ms)) if self.kept is None else self.kept
-        for at, batch in zip(before, decode_raw_list(self.body), strict=True):
-            time_left_ms = self.time_left_ms[at]
-            if not time_left_ms or now < self.arrived + time_left_ms / 1000:
-                batches.append(batch)
-                kept.append(at)
-        late_at = self.arrived + _shortest_wait_s([self.time_left_ms[at] for at in kept])
-        return msgspec.structs.replace(self, body=encode(batches), late_at=late_at, kept=tuple(kept))
-
-    @property
-    def is_void(self) -> bool:
-        """Whether all batches have been dropped because their deadlines passed."""
-        return self.kept == ()
-
-    def complete(self, answers: bytes) -> bytes:
-        """Map the results for ``body`` back to the original batches, with ``DROPPED`` for each dropped batch."""
-        if self.kept is None:
-            return answers
-        told: list[msgspec.Raw | None] = [None] * len(self.time_left_ms)
-        for at, answer in zip(self.kept, decode_raw_list(answers), strict=True):
-            told[at] = answer
-        return encode(told)
-
-
-def _shortest_wait_s(time_left_ms: Sequence[int]) -> float:
-    """Return the shortest of the time limits in seconds. Zero means no limit; return infinity if there is none."""
-    return min(filter(None, time_left_ms), default=inf) / 1000
 
 
 def _tick_in_ms(machine: Machine, reading_ms: int, now: float) -> int:
@@ -125,21 +70,7 @@ def _tick_in_ms(machine: Machine, reading_ms: int, now: float) -> int:
     return max(ceil((at - now) * 1000), 0)
 
 
-class _ClientOf(msgspec.Struct, array_like=True, gc=False):
-    """The client number, which is the first field of a batch. The other fields are not decoded."""
-
-    client: int
-
-
-class Sender(msgspec.Struct, array_like=True, gc=False):
-    """The tenant and client that sent a batch."""
-
-    tenant: int
-    slots: bytes
-    batch: _ClientOf
-
-
-_decode_senders = decoder(list[Sender])
+_decode_senders: Final = decoder(list[Sender])
 
 
 def read_group_request(caller: object, request: int, body: bytes, now: float) -> tuple[GroupRequest, list[Sender]]:
@@ -156,7 +87,7 @@ def read_group_request(caller: object, request: int, body: bytes, now: float) ->
         raise TooLarge(f"a group request must have at most {BATCHES_PER_GROUP_REQUEST_MAX} batches, got {len(senders)}")
     if time_left_ms and len(time_left_ms) != len(senders):
         raise BadMessage("a group request must have a time limit either for every batch or for none")
-    late_at = now + _shortest_wait_s(time_left_ms)
+    late_at = now + shortest_wait_s(time_left_ms) if time_left_ms else inf
     return GroupRequest(caller, request, batches, now, time_left_ms, late_at, None, asked.traceparent), senders
 
 
@@ -174,19 +105,14 @@ class Replica(Protocol):
     def elapsed_ms(self, now: float) -> int: ...
 
 
-class Reply(msgspec.Struct, frozen=True):
-    caller: object
-    request: int
-    answers: bytes | None
-    refusal: Refusal | None = None
-    timing: Timing | None = None
-
-
-class _ProposedEntry(msgspec.Struct):
-    term: int
-    proposed_at: float
-    group_requests: list[GroupRequest]
-    reads: list[GroupRequest]
+class _ProposedEntry:
+    def __init__(
+        self, term: int, proposed_at: float, group_requests: list[GroupRequest], reads: list[GroupRequest]
+    ) -> None:
+        self.term = term
+        self.proposed_at = proposed_at
+        self.group_requests = group_requests
+        self.reads = reads
 
 
 class GroupService:
@@ -199,11 +125,13 @@ class GroupService:
         machine: Machine,
         propose: Callable[[int, bytes, float], Proposal],
         stamp: Callable[[], int] = lambda: 0,
+        active: list[GroupService] | None = None,
     ) -> None:
         """Create the service for a group.
 
         ``stamp`` returns the current timestamp for a log entry, or 0 if no clock can be trusted (see
-        ``holdfast.protocol.levels``).
+        ``holdfast.protocol.levels``). The service adds itself to ``active`` when it has work or output, so that the
+        engine loop does not have to visit idle groups.
         """
         self.group = group
         self.machine = machine
@@ -236,6 +164,9 @@ class GroupService:
         """A cached lower bound for the next expiry or tick, as (group clock reading, engine loop time)."""
         self.replies: list[Reply] = []
         self.events: list[Event] = []
+        self._active: list[GroupService] = [] if active is None else active
+        self.is_active = False
+        """Whether this service is in ``active``. The engine loop resets this when it removes the service."""
 
     @property
     def leads(self) -> bool:
@@ -247,6 +178,17 @@ class GroupService:
         """The current term if this replica is a ready leader, otherwise None."""
         return self._replica.term if self._replica.ready else None
 
+    def wake(self) -> None:
+        """Make this group's next turn due now."""
+        self.due_at = 0.0
+        self.activate()
+
+    def activate(self) -> None:
+        """Make the engine loop visit this group in its next turn, and send the group's output."""
+        if not self.is_active:
+            self.is_active = True
+            self._active.append(self)
+
     # Input.
 
     def rise(self, level: int, told: Told) -> None:
@@ -256,7 +198,7 @@ class GroupService:
             told(None)
         elif self._replica.proposes:
             self._rising.append((level, told))
-            self.due_at = 0.0
+            self.wake()
         else:
             told(self._not_leader())
 
@@ -273,7 +215,7 @@ class GroupService:
         else:
             self._pending.append(group_request)
             self._pending_bytes += len(group_request.body)
-            self.due_at = 0.0
+            self.wake()
 
     def read(self, group_request: GroupRequest) -> None:
         if not self._replica.proposes:
@@ -286,7 +228,7 @@ class GroupService:
         else:
             self._reads.append(group_request)
             self._reads_bytes += len(group_request.body)
-            self.due_at = 0.0
+            self.wake()
 
     def applied(self, entry: Applied, now: float) -> bool:
         """Handle the next applied entry. Return whether any queued requests or reads can now proceed."""
@@ -295,8 +237,9 @@ class GroupService:
         assert isinstance(result, EntryResult)
         ready = self._replica.ready
         if ready:
-            self.due_at = 0.0
-            self.events += result.events
+            self.wake()
+            if result.events:
+                self.events += result.events
         if self._rising:
             self._confirm_level_changes()
         if proposed is not None and (proposed.term != entry.term or result.refused):
@@ -304,6 +247,7 @@ class GroupService:
             for group_request in (*proposed.group_requests, *proposed.reads):
                 self._refuse(group_request)
         elif proposed is not None:
+            self.activate()
             if result.events and ready:
                 # Use the proposal time if there is no arrival time, as for expiries and the node's own requests.
                 arrived = proposed.group_requests[0].arrived if proposed.group_requests else 0.0
@@ -318,7 +262,7 @@ class GroupService:
                     if timing is not None:
                         timing.applied(entry, proposed.proposed_at, now, self.commits)
                     self.replies.append(Reply(group_request.caller, group_request.request, answers, None, timing))
-            if ready:
+            if ready and proposed.reads:
                 for group_request in proposed.reads:
                     if group_request.timing is not None:
                         group_request.timing.applied(entry, proposed.proposed_at, now, self.commits)
@@ -403,7 +347,7 @@ class GroupService:
         notices = watches.take(self.leading_term, listens)
         self._recall()
         if watches.pending:
-            self.due_at = 0.0
+            self.wake()
         return notices
 
     def due_in_ms(self, now: float) -> int | None:
@@ -431,6 +375,7 @@ class GroupService:
         """Propose an entry now if this replica leads a group with deadlines, so that the next leader loses no time."""
         if self._replica.proposes and not self._in_flight and self.machine.is_timing:
             self._close_entry(now)
+            self.activate()
 
     def _awaited(self, group_request: GroupRequest, now: float) -> GroupRequest | None:
         """Drop the expired batches of a request and return the rest. If none remain, reply and return None."""
@@ -536,6 +481,7 @@ class GroupService:
     def _reply(self, group_request: GroupRequest, refusal: Refusal) -> None:
         if group_request.caller is not None:
             self.replies.append(Reply(group_request.caller, group_request.request, None, refusal))
+            self.activate()
 
     def drop_caller(self, caller: object) -> None:
         """Discard the queued requests and the watches of a caller that has disconnected."""

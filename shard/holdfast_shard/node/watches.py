@@ -64,6 +64,11 @@ class Watches:
         """Whether changes or refusals are waiting for the next :meth:`take`."""
         return bool(self._changed or self._refused)
 
+    @property
+    def undelivered(self) -> bool:
+        """Whether notices are waiting for a caller that is not reading."""
+        return bool(self._due)
+
     # Adding and removing watches.
 
     def ask(self, caller: object, request: int, asked: WatchRequest, term: int | None) -> None:

@@ -137,7 +137,7 @@ class Compaction:
 
     def begin(self) -> SnapshotJob | None:
         """Start a snapshot at the applied index. Return None if nothing was applied since the last snapshot."""
-        index = self._replica.engine.applied_index
+        index = self._replica.log.applied_index
         term = self._replica.log.term_at(index)
         if term is None or (self.snapshot is not None and index <= self.snapshot.index) or index <= 1:
             return None
@@ -379,6 +379,7 @@ class SnapshotTransfer:
         replica = self._replica
         replica.log.restart_at(message.index, message.snapshot_term)
         replica.engine.installed(message.index)
+        replica.log.applied_index = message.index
         replica.note_change()
         replica.durability.installed(message.index)
         replica.durability.match(message.term, message.index)

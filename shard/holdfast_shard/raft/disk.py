@@ -65,6 +65,14 @@ class DirectoryInUse(DiskError):
     """Another process is using this directory."""
 
 
+class JournalFailed(DiskError):
+    """A journal write or sync failed. It is never retried, and the journal is unusable until the process restarts."""
+
+
+class JournalFull(JournalFailed, DiskFull):
+    """A journal write or sync failed because the disk is full."""
+
+
 class AppendFile(Protocol):
     """An append-only file. Its methods raise DiskFull or DiskError."""
 

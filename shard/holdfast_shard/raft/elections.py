@@ -21,11 +21,12 @@ REPLACES: Final = (
     "_SyncObj__setState",
 )
 
-FIRST_WAIT_S: Final = (0.1, 0.4)
+# The ranges are not Final, because mypyc leaves a final tuple of floats uninitialized.
+FIRST_WAIT_S = (0.1, 0.4)
 """The range of the delay before the first pre-vote after startup, as fractions of `election_min_s`."""
-RETRY: Final = (0.3, 0.6)
+RETRY = (0.3, 0.6)
 """The range of the delay before a failed pre-vote or election is retried, as fractions of `election_min_s`."""
-BROKEN_RETRY: Final = (0.08, 0.2)
+BROKEN_RETRY = (0.08, 0.2)
 """The shorter range that replaces `RETRY` while the connection to the leader is down.
 
 The first attempt may fail only because the other members have not noticed the failure yet.
@@ -63,7 +64,8 @@ class Elections:
         return self._config.election_min_s * self._rng.uniform(*bounds)
 
     def _timeout(self) -> float:
-        return self._rng.uniform(self._config.election_min_s, self._config.election_max_s)
+        shortest_s = self._config.election_min_s
+        return shortest_s + (self._config.election_max_s - shortest_s) * self._rng.random()
 
     def _retry(self) -> float:
         return self._part(BROKEN_RETRY if self._leader_lost else RETRY)
@@ -81,7 +83,7 @@ class Elections:
         """Handle a message from the leader of `term`. Return whether this replica now follows that leader."""
         replica = self._replica
         assert term >= replica.term
-        if term == replica.term and replica.engine.leading:
+        if term == replica.term and replica.leading:
             replica.refused += 1
             return False
         if term > replica.term or replica.engine.leader != peer or replica.engine.role is not Role.FOLLOWER:
@@ -91,7 +93,7 @@ class Elections:
         return True
 
     def connected(self, now: float) -> None:
-        if self._replica.leader is None and not self._replica.engine.leading:
+        if self._replica.leader is None and not self._replica.leading:
             self.deadline = min(self.deadline, now + self._part(FIRST_WAIT_S))
 
     def leader_lost(self, now: float) -> None:
@@ -111,17 +113,17 @@ class Elections:
 
     def hears_leader(self, now: float) -> bool:
         """Return whether this replica is the leader or has recently received a message from a live leader."""
-        if self._replica.engine.leading:
+        if self._replica.leading:
             return True
         alive = now - self._heard_at < self._config.election_min_s
-        return alive and self._replica.leader is not None and not self._leader_lost
+        return alive and not self._leader_lost and self._replica.leader is not None
 
     # Timers.
 
     def due(self, now: float) -> None:
         """Handle the expiry of `deadline`: a leader checks its quorum, and any other replica starts a pre-vote."""
         replica = self._replica
-        if replica.engine.leading:
+        if replica.leading:
             self._lead(now)
             return
         self.deadline = now + self._retry()
@@ -175,7 +177,7 @@ class Elections:
             return
         if self.hears_leader(now) and self._replica.leader != peer:
             return
-        if not self._replica.engine.leading:
+        if not self._replica.leading:
             # Delay this replica's own campaign, so that the sender can win first.
             self.deadline = max(self.deadline, now + self._part(BROKEN_RETRY))
         self._replica.send(peer, PreVote(self._replica.group, self._replica.term, message.term))
@@ -186,7 +188,7 @@ class Elections:
         return self._asked_term is None and self._replica.engine.role is Role.FOLLOWER
 
     def on_pre_vote(self, peer: int, message: PreVote, now: float) -> None:
-        if message.asked_term == self._asked_term == self._replica.term and not self._replica.engine.leading:
+        if message.asked_term == self._asked_term == self._replica.term and not self._replica.leading:
             self._consents.add(peer)
             self._consented(now)
 
@@ -215,14 +217,14 @@ class Elections:
     def take_term(self, term: int, now: float) -> None:
         """Adopt a higher term seen in a peer's message, and schedule a pre-vote in that term without the usual
         timeout."""
-        led = self._replica.engine.leading
+        led = self._replica.leading
         self._replica.engine.take_term(term)
         self._heard_at = -1e9
         self._asked_term = None
         self.deadline = now if led else now + self._rng.uniform(0, self._config.broken_link_s)
 
     def on_resigned(self, peer: int, message: Resigned, now: float) -> None:
-        if self._replica.leader == peer and not self._replica.engine.leading:
+        if self._replica.leader == peer and not self._replica.leading:
             self._replica.engine.forget_leader()
             self._replica.note_change()
             self.leader_lost(now)
@@ -231,7 +233,7 @@ class Elections:
 
     def hand_over(self, target: int, now: float) -> None:
         """Start a leadership transfer: reject proposals until `target` has the whole log, then tell it to campaign."""
-        assert self._replica.engine.leading
+        assert self._replica.leading
         self.handover = (target, now + self._config.election_max_s)
         self._handover_sent = False
 
@@ -243,5 +245,5 @@ class Elections:
 
     def on_timeout_now(self, peer: int, message: TimeoutNow, now: float) -> None:
         """Start an election without a pre-vote, because the leader itself has requested it."""
-        if self._replica.leader == peer and not self._replica.engine.leading and self._replica.may_vote:
+        if self._replica.leader == peer and not self._replica.leading and self._replica.may_vote:
             self._campaign(now)

@@ -134,6 +134,7 @@ class _OwnerTransport(Transport):  # type: ignore[misc]
 
 
 _ROLES: Final = (Role.FOLLOWER, Role.CANDIDATE, Role.LEADER)
+_LEADER: Final = Role.LEADER
 
 
 class Engine(SyncObj):  # type: ignore[misc]
@@ -146,9 +147,6 @@ class Engine(SyncObj):  # type: ignore[misc]
         self._owner = owner
         self._log = log
         self.role = Role.FOLLOWER
-        self.leading = False
-        self.applied_index = log.commit_index
-        """The index of the last applied entry. The code that applies entries keeps it up to date."""
         self._nodes = {number: PeerNode(number) for number in sorted(members)}
         transport = _OwnerTransport(owner)
         super().__init__(
@@ -166,10 +164,13 @@ class Engine(SyncObj):  # type: ignore[misc]
 
     def _on_state(self, old: int, new: int) -> None:
         self.role = _ROLES[new]
-        self.leading = self.role is Role.LEADER
         self._owner.role_changed(_ROLES[old], _ROLES[new])
 
     # State.
+
+    @property
+    def leading(self) -> bool:
+        return self.role is _LEADER
 
     @property
     def term(self) -> int:
@@ -195,7 +196,7 @@ class Engine(SyncObj):  # type: ignore[misc]
         if now is not None:
             LibraryClock.now = now
         self._onTick(0)
-        return self.leading
+        return self.role is _LEADER
 
     def campaign(self, now: float) -> None:
         """Increment the term and request votes from the other members."""
@@ -259,7 +260,6 @@ class Engine(SyncObj):  # type: ignore[misc]
     def installed(self, index: int) -> None:
         assert index > self.commit_index
         self._SyncObj__raftCommitIndex = index
-        self.applied_index = index
 
     def _pass(self, peer: int, message: dict[str, Any], now: float) -> None:
         LibraryClock.now = now

@@ -14,6 +14,7 @@ import msgspec
 from .compaction import SnapshotJob
 from .interface import Applied, Proposal, ReplicaConfig, ReplicaHalted, StateMachine
 from .links import Link
+from .member import ReplicaHost
 from .messages import (
     Beat,
     BeatReply,
@@ -37,7 +38,7 @@ LEADING_TURN_S: Final = 0.05
 down the clock that leases use."""
 
 
-class MultiRaftHost:
+class MultiRaftHost(ReplicaHost):
     """All Raft replicas of one node. The host does no network I/O and reads no clock of its own.
 
     The driver (the node's engine loop or a test) passes in messages and the current time. It takes out messages,
@@ -113,7 +114,7 @@ class MultiRaftHost:
         """The snapshot jobs that were created since the last `take_snapshot_jobs`."""
         self._led = 0
         """The number of groups that this node leads."""
-        self.replicas: Mapping[int, Replica] = {
+        self.replicas: dict[int, Replica] = {
             group: Replica(
                 group, node, members[group], self, machines[group], journal, recovered.get(group),
                 snapshots[group], rng, config, stopwatch, now, fresh,
@@ -233,7 +234,7 @@ class MultiRaftHost:
         leading = False
         for replica in self.replicas.values():
             successors = [peer for peer in replica.peers if self._links[peer].established]
-            if replica.engine.leading and successors:
+            if replica.leading and successors:
                 leading = True
                 if replica.elections.handover is None:
                     replica.transfer(max(successors, key=replica.replication.match), now)
@@ -352,7 +353,7 @@ class MultiRaftHost:
             leads = [
                 (replica.group, replica.term, replica.commit_index, replica.replication.sent(peer))
                 for replica in self._shared[peer]
-                if replica.engine.leading
+                if replica.leading
             ]
             if leads:
                 link.outbox.append(Beat(leads))
@@ -379,7 +380,7 @@ class MultiRaftHost:
     def _acknowledge(self) -> None:
         answering, self._answering = self._answering, {}
         for group, replica in answering.items():
-            leader = None if replica.engine.leading else replica.engine.leader
+            leader = None if replica.leading else replica.engine.leader
             if leader is None:
                 continue
             if not replica.durability.term_is_durable():
@@ -412,12 +413,10 @@ class MultiRaftHost:
         """
         if self._awake:
             return self._turn_at
-        times = [self._beat_at, self._sleeps_until]
+        at = min(self._beat_at, self._sleeps_until)
         if self._timers:
-            times.append(self._timers[0][0])
-        if self._led:
-            times.append(self._turn_at + LEADING_TURN_S)
-        return min(times)
+            at = min(at, self._timers[0][0])
+        return min(at, self._turn_at + LEADING_TURN_S) if self._led else at
 
     # The interface for replicas (`ReplicaHost`).
 
@@ -430,10 +429,20 @@ class MultiRaftHost:
     def post(self, peer: int, message: GroupMessage) -> None:
         self._links[peer].outbox.append(message)
 
+    def spare_due(self, peer: int, now: float) -> float:
+        """Return the time at which a group with entries for the spare follower `peer` may send them.
+
+        The time is the same for all groups, so that their entries share one message and one sync.
+        """
+        link = self._links[peer]
+        if now >= link.spare_sent_at + self._config.spare_lag_s:
+            link.spare_sent_at = now
+        return now if now == link.spare_sent_at else link.spare_sent_at + self._config.spare_lag_s
+
     def wake(self, group: int) -> None:
         replica = self.replicas[group]
         self._awake[group] = self._writing[group] = replica
-        if not replica.engine.leading:
+        if not replica.leading:
             self._answering[group] = replica
 
     def wake_at(self, group: int, at: float) -> None:

@@ -16,7 +16,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Final
 
-from .disk import AppendFile, Disk, DiskError, DiskFull, ReadFile
+from .disk import AppendFile, Disk, DiskError, DiskFull, JournalFailed, JournalFull, ReadFile
 from .recovery import JournalDamaged, RecoveredGroup, Recovery, TornTail
 from .segments import (
     CARRIED,
@@ -137,14 +137,6 @@ class Carrier:
 
     def _damaged(self) -> DiskError:
         return DiskError(f"{self._name}: the record at byte {self._offset} was damaged after it was written")
-
-
-class JournalFailed(DiskError):
-    """A journal write or sync failed. It is never retried, and the journal is unusable until the process restarts."""
-
-
-class JournalFull(JournalFailed, DiskFull):
-    """A journal write or sync failed because the disk is full."""
 
 
 class Journal:

@@ -8,6 +8,7 @@ message number than all earlier messages.
 from __future__ import annotations
 
 import random
+from math import inf
 from typing import Final
 
 from .messages import Append, Bundle, Message, SnapshotChunk, encode
@@ -41,6 +42,8 @@ class Link:
         self.greets = False
         """Whether this side must send its connection number, even if there are no messages to send."""
         self.outbox: list[Message] = []
+        self.spare_sent_at = -inf
+        """The time of the last batch of entries for the groups in which the peer is a spare follower."""
 
     def connected(self) -> None:
         self.up = True

@@ -62,6 +62,8 @@ class Log:
         self.voted_for = recovered.voted_for if recovered else None
         index, term = snapshot or (1, 0)
         self.commit_index = index
+        self.applied_index = index
+        """The index of the last applied entry. The code that applies entries keeps it up to date."""
         self.on_vote: Callable[[], None] = lambda: None
         """The callback that runs after each write of a term or vote."""
         self.vote_write = 0

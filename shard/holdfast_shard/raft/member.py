@@ -2,27 +2,41 @@
 
 from __future__ import annotations
 
+from abc import ABC, abstractmethod
 from collections.abc import Sequence
-from typing import Final, Protocol
+from typing import Final
 
 from .engine import Engine
 from .log import Durability, Log
 from .messages import GroupMessage
 
 
-class ReplicaHost(Protocol):
-    """The interface that the host provides to its replicas."""
+class ReplicaHost(ABC):
+    """The interface that the host provides to its replicas.
+
+    It is a base class because compiled code calls the methods of a class directly, but looks up those of a protocol.
+    """
 
     disk_stalled: bool
     changed: set[int]
 
+    @abstractmethod
     def reachable(self, peer: int) -> bool: ...
+    @abstractmethod
     def post(self, peer: int, message: GroupMessage) -> None: ...
+    @abstractmethod
     def connection(self, peer: int) -> int: ...
+    @abstractmethod
+    def spare_due(self, peer: int, now: float) -> float: ...
+    @abstractmethod
     def wake(self, group: int) -> None: ...
+    @abstractmethod
     def wake_at(self, group: int, at: float) -> None: ...
+    @abstractmethod
     def uptime(self, now: float) -> float: ...
+    @abstractmethod
     def leading(self, change: int) -> None: ...
+    @abstractmethod
     def next_beat(self, now: float, count: int = 1) -> float: ...
 
 
@@ -42,6 +56,8 @@ class Member:
         self.me: Final = me
         self.members: Final = tuple(sorted(members))
         self.peers: Final = tuple(number for number in self.members if number != me)
+        self.leading = False
+        """Whether this replica is the leader. Compiled code reads this faster than the role of the Raft core."""
         self.ack_due = False
         """Whether the leader is waiting for an acknowledgement. The index to acknowledge is determined only when the
         acknowledgement is sent."""
@@ -78,7 +94,7 @@ class Member:
 
     @property
     def applied_index(self) -> int:
-        return self.engine.applied_index
+        return self.log.applied_index
 
     @property
     def last_index(self) -> int:
@@ -103,6 +119,9 @@ class Member:
     def reachable(self, peer: int) -> bool:
         return self._host.reachable(peer)
 
+    def spare_due(self, peer: int, now: float) -> float:
+        return self._host.spare_due(peer, now)
+
     def next_check(self, now: float) -> float:
         """Return the time of the next quorum check. Checks are aligned across groups, so that idle groups share
         turns."""
@@ -118,5 +137,5 @@ class Member:
 
     def alive(self, peer: int, now: float) -> None:
         """Record that a follower has responded in this term. This counts only for check-quorum, not for commitment."""
-        if self.engine.leading:
+        if self.leading:
             self.engine.acknowledged(peer, 0, now)

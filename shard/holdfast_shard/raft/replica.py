@@ -38,6 +38,11 @@ if TYPE_CHECKING:
 
 REPLACES: Final = ("_SyncObj__applyLogEntries", "_SyncObj__doApplyCommand", "_SyncObj__raftLastApplied")
 
+BATCH_ENTRIES: Final = 16
+BATCH_BYTES: Final = 4 << 10
+"""A follower applies committed entries once it has `BATCH_ENTRIES` of them, or this many bytes. Such a batch takes
+less time than the leader needs for its next entry."""
+
 _ANSWERED_WITH_OWN_TERM: Final = (Append, SnapshotChunk, RequestVote, AskPreVote, TimeoutNow)
 """The message types that get a TermNotice if their term is stale, because the sender cannot learn the term
 otherwise."""
@@ -64,11 +69,20 @@ class Applier:
         """Return whether the step's budget is used up, so that applying must yield to the event loop."""
         return bytes_left <= 0 or (self._stopwatch is not None and self._stopwatch() >= ends)
 
+    def has_batch(self) -> bool:
+        """Return whether the committed entries that are not applied yet fill a follower's batch."""
+        log = self._replica.log
+        if log.commit_index - log.applied_index >= BATCH_ENTRIES:
+            return True
+        size = 0
+        for index in range(log.applied_index + 1, log.commit_index + 1):
+            size += len(log.entry(index)[0])
+        return size >= BATCH_BYTES
+
     def run(self, out: list[tuple[int, Applied]]) -> bool:
         """Apply committed, durable entries within the budget and add them to `out`. Return whether more remain."""
         replica = self._replica
-        engine = replica.engine
-        index = engine.applied_index
+        index = replica.log.applied_index
         limit = replica.durability.appliable(replica.log.commit_index)
         if index >= limit:
             return False
@@ -79,7 +93,7 @@ class Applier:
             command, index, term = replica.log.entry(index + 1)
             noop = command == NO_OP
             result = self._machine.apply(index, term, None if noop else command[1:])
-            engine.applied_index = index
+            replica.log.applied_index = index
             out.append((replica.group, Applied(index, term, result, noop)))
             left -= len(command)
             if index < limit and self.is_spent(left, ends):
@@ -118,6 +132,8 @@ class Replica(Member):
         the term. Otherwise None."""
         self.ready = False
         """Whether this replica is the leader and has applied all entries from earlier terms."""
+        self._catching_up = False
+        """Whether this replica applies all committed entries without waiting for a full batch."""
         self.compaction = Compaction(self, machine, journal, store, config, stopwatch)
         self.log = Log(group, journal, recovered, self.compaction.anchor())
         self.log.on_vote = self._wrote_vote
@@ -193,8 +209,8 @@ class Replica(Member):
         """Raise NotLeader or EntryTooLarge if `payload` cannot be proposed."""
         if len(payload) >= self._config.entry_bytes_max:
             raise EntryTooLarge(f"payload must be at most {self._config.entry_bytes_max - 1} bytes, got {len(payload)}")
-        if not self.engine.leading or self.elections.handover is not None:
-            raise NotLeader(self.group, None if self.engine.leading else self.leader)
+        if not self.leading or self.elections.handover is not None:
+            raise NotLeader(self.group, None if self.leading else self.leader)
 
     def propose(self, payload: bytes, now: float) -> Proposal:
         """Append `payload` to the log in the current term. The caller must check `may_propose` first."""
@@ -211,7 +227,7 @@ class Replica(Member):
         """
         if target not in self.peers:
             raise ValueError(f"node {target} is not another member of group {self.group}")
-        if not self.engine.leading:
+        if not self.leading:
             raise NotLeader(self.group, self.leader)
         self.elections.hand_over(target, now)
         self.replication.need_all()
@@ -252,7 +268,8 @@ class Replica(Member):
             self.answer_lower_term(peer)
             return None
         answer = self.follower.on_beat(peer, term, commit, sent, now)
-        if self.log.commit_index > self.engine.applied_index:
+        if self.log.commit_index > self.log.applied_index:
+            self._catching_up = True
             self._host.wake(self.group)
         return answer
 
@@ -306,24 +323,24 @@ class Replica(Member):
     def step_down(self, now: float) -> None:
         """Resign because the disk has stalled. A leader that cannot write must not block the healthy members."""
         self._now = now
-        if self.engine.leading:
+        if self.leading:
             self.engine.resign()
             self.elections.resigned(now)
 
     def work(self, applied: list[tuple[int, Applied]], now: float) -> bool:
         """Commit, apply and send pending entries. Return whether entries remain to be applied."""
         self._now = now
-        if self._count_due and self.engine.leading:
+        if self._count_due and self.leading:
             self._count_due = False
             if not self.engine.tick(now):
                 self.elections.resigned(now)
         left = False
-        if self.log.commit_index > self.engine.applied_index:
-            left = self.applier.run(applied)
-            if not self.ready and self._leadership and self.engine.applied_index >= self._leadership[0]:
+        if self.log.commit_index > self.log.applied_index and self._must_apply(now):
+            left = self._catching_up = self.applier.run(applied)
+            if not self.ready and self._leadership and self.log.applied_index >= self._leadership[0]:
                 self.ready = True
                 self.note_change()
-        if self.engine.leading:
+        if self.leading:
             if self.elections.handover is not None:
                 self.elections.hand_over_if_ready(self.replication.match(self.elections.handover[0]))
             if self.replication.progress:
@@ -331,6 +348,19 @@ class Replica(Member):
                 if due < inf:
                     self._host.wake_at(self.group, due)
         return left
+
+    def _must_apply(self, now: float) -> bool:
+        """Return whether the committed entries must be applied in this step.
+
+        No caller waits for the results of a follower, so it acknowledges entries first and then applies several at a
+        time, which costs less. It catches up at each heartbeat, and as soon as its leader is lost or replaced.
+        """
+        log = self.log
+        if self.leading or self._catching_up or not self.elections.hears_leader(now):
+            return True
+        if log.term_at(log.applied_index + 1) != self.term:
+            return True
+        return self.durability.index == log.last_index and self.applier.has_batch()
 
     # Callbacks from the log and the Raft core.
 
@@ -348,6 +378,7 @@ class Replica(Member):
         self.send(peer, Vote(self.group, term))
 
     def role_changed(self, old: Role, new: Role) -> None:
+        self.leading = new is Role.LEADER
         self.note_change()
         self.elections.role_changed(old, new, self._now)
         if new is Role.LEADER:

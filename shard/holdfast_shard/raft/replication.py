@@ -51,7 +51,7 @@ class Progress:
     bytes) for each append between match and next, and `in_flight_bytes` is the sum of those bytes.
     """
 
-    __slots__ = ("counted", "in_flight", "in_flight_bytes", "match", "next", "probing", "rests_until", "spare", "state")
+    __slots__ = ("counted", "in_flight", "in_flight_bytes", "match", "next", "probing", "spare", "state")
 
     def __init__(self, following: int) -> None:
         self.match = 0
@@ -64,9 +64,6 @@ class Progress:
         self.spare = False
         """Whether this follower is spare, that is, not needed for the quorum. This is the case if a majority already
         had the entry that it last acknowledged."""
-        self.rests_until = 0.0
-        """The earliest time at which the leader sends this follower more entries, while the follower is not needed for
-        the quorum."""
         self.in_flight: deque[tuple[int, int]] = deque()
         self.in_flight_bytes = 0
 
@@ -138,10 +135,10 @@ class Replication:
             if progress.state is Sending.STREAM:
                 if progress.next > last:
                     continue
-                if progress.spare and now < progress.rests_until:
-                    due = min(due, progress.rests_until)
+                at = self._replica.spare_due(peer, now) if progress.spare else now
+                if at > now:
+                    due = min(due, at)
                 elif self.window_open(progress):
-                    progress.rests_until = now + self._config.spare_lag_s
                     self._stream(peer, progress, last)
             elif progress.state is Sending.PROBE and not progress.probing and self._may_send(peer):
                 self._probe(peer, progress)

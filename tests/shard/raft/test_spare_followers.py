@@ -51,6 +51,28 @@ def test_spare_followers_get_batches_without_delaying_commits(size):
     assert all(9 <= appends[node.number] <= 11 for node in followers[size // 2 :])
 
 
+def test_batches_of_all_groups_reach_a_spare_follower_in_one_message():
+    groups = range(1, 5)
+    cluster = Cluster(groups={group: [1, 2, 3] for group in groups})
+    for group in groups:
+        if (leader := cluster.elect(group)).number != 1:
+            leader.host.transfer(group, 1, cluster.now)
+            cluster.run(2 * LAG_S)
+    cluster.nodes[3].sync_delay_s = 0.000001
+    batches = []
+
+    def record(source, target, message):
+        appended = {part.group for part in decode(message).messages if isinstance(part, Append)}
+        if target == 3 and appended:
+            batches.append(appended)
+        return True
+
+    cluster.filter = record
+    for at in range(100):
+        cluster.put(b"x", groups[at % len(groups)])
+    assert batches[-5:] == [set(groups)] * 5
+
+
 def test_spare_follower_gets_last_entries_within_lag_limit():
     cluster, leader, (_, spare) = busy()
     cluster.run(LAG_S)

@@ -164,4 +164,4 @@ def commit_index_starts_at_the_snapshot() -> None:
     node = cluster.start(1)
     snapshot = replica(node).compaction.snapshot
     assert snapshot is not None
-    assert replica(node).engine.commit_index == snapshot.index == replica(node).engine.applied_index
+    assert replica(node).engine.commit_index == snapshot.index == replica(node).applied_index

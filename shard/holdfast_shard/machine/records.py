@@ -1,0 +1,71 @@
+"""The records and errors of the state machines. They are separate from the machines, which are compiled (ADR 7)."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Annotated
+
+import msgspec
+
+from holdfast.protocol.frames import Event, QuotaShare
+from holdfast.protocol.levels import NEWEST
+
+LogPosition = Annotated[int, msgspec.Meta(ge=0, lt=1 << 62)]
+"""A Raft index or term in a snapshot. A value outside this range means that the snapshot is damaged."""
+
+
+class NewerRelease(Exception):
+    """An entry or snapshot was written by a newer release. The replica must stop, because skipping the data would make
+    it diverge from the others."""
+
+
+@dataclass(frozen=True, slots=True)
+class Control:
+    """A leader's instructions to its group: a level to upgrade to, and a timestamp that sets a lower bound for the
+    group's token and client counters.
+
+    A field that is 0 has no effect.
+    """
+
+    level: int = 0
+    stamp: int = 0
+
+
+class EntryResult(msgspec.Struct):
+    """The result of applying a log entry. ``answers`` has one encoded ``list[Answers]`` per group request, in order."""
+
+    answers: list[bytes] = []
+    events: list[Event] = []
+    refused: bool = False
+    """Whether the log entry was ignored because it was malformed, was already applied, or was built in another term."""
+
+
+@dataclass(frozen=True, slots=True)
+class Genesis:
+    """The initial state of a group, which is the same on every replica. ``slots`` lists the slots that the group
+    owns."""
+
+    cluster: str
+    group: int
+    slots: tuple[int, ...]
+    quota_shares: tuple[QuotaShare, ...] = ()
+    level: int = NEWEST
+    """The level at which the group's log starts."""
+
+
+class MetaHead(msgspec.Struct, array_like=True):
+    """The header of a meta snapshot. The version must always remain the first field."""
+
+    version: int
+    index: LogPosition
+    term: LogPosition
+    base_ms: int
+    clock_ms: int
+    digest: bytes
+    digest_index: int
+    # From level 2 on:
+    level: int = 1
+    stamp: int = 0
+    # From level 4 on:
+    key_use_rows: int = 0
+    """The number of rows with API key usage. These rows are at the end of the snapshot."""

@@ -1,0 +1,78 @@
+"""Tests of what one turn of the engine loop does, on a single node with many groups."""
+
+import asyncio
+
+import pytest
+
+from holdfast_shard.formation import new_formation
+from holdfast_shard.node.engine_loop import EngineLoop
+from holdfast_shard.node.environment import NodeEnvironment
+from holdfast_shard.node.process import CONFIG
+from holdfast_shard.node.requests import GroupRequest
+from tests.simulation.disk import SimDisk
+
+NO_BATCHES = b"\x90"
+
+
+class Driver:
+    """An engine loop whose clock stands still, with a record of its output."""
+
+    def __init__(self):
+        self.now = 100.0
+        self.visited = set()
+        self.replies = []
+        """The (group, syncs so far) pair of each reply."""
+        self.engine = EngineLoop(
+            new_formation(["127.0.0.1:7001"], 8, 1, 0).formation,
+            1,
+            NodeEnvironment(SimDisk(), monotonic=lambda: self.now),
+            config=CONFIG,
+            fresh=False,
+            stamp=lambda: 0,
+            on_messages=lambda messages: None,
+            on_results=self.take,
+            on_progress=lambda changed: self.take(self.engine.active),
+            on_fatal=lambda error: pytest.fail(repr(error)),
+        )
+
+    def take(self, services):
+        for service in services:
+            self.visited.add(service.group)
+            self.replies += [(service.group, self.engine.journal.syncs)] * len(service.replies)
+            service.replies.clear()
+
+    async def write(self, *groups):
+        for group in groups:
+            self.engine.services[group].write(GroupRequest("router", 1, NO_BATCHES))
+        self.engine.wake()
+        for _ in range(10):
+            await asyncio.sleep(0)
+
+
+@pytest.fixture
+async def driver():
+    driver = Driver()
+    await driver.write()
+    assert all(service.leads for service in driver.engine.services.values())
+    driver.visited.clear()
+    yield driver
+    driver.engine.close()
+
+
+async def test_turn_visits_only_groups_with_work_and_syncs_once_for_all(driver):
+    syncs = driver.engine.journal.syncs
+    await driver.write(2, 5, 7)
+    assert driver.visited == {2, 5, 7}
+    assert driver.replies == [(2, syncs + 1), (5, syncs + 1), (7, syncs + 1)]
+    assert not driver.engine.active
+
+
+async def test_reply_does_not_wait_for_the_sync_of_a_later_entry(driver):
+    service = driver.engine.services[1]
+    service.write(GroupRequest("router", 1, NO_BATCHES))
+    service.turn(driver.now)
+    driver.engine.journal.flush()
+    syncs = driver.engine.journal.syncs + 1
+    driver.engine.host.synced(driver.engine.journal.sync(), driver.now)
+    await driver.write(2)
+    assert driver.replies == [(1, syncs), (2, syncs + 1)]
