@@ -23,6 +23,7 @@ from .million import million
 from .names import names
 from .rows import memory
 from .sessions import sessions
+from .sharding import sharding
 from .waiters import waiters
 
 OPTION_HELP = {
@@ -44,6 +45,9 @@ OPTION_HELP = {
     "set_size": "the usual number of names in lock_all",
     "tenants": "the usual number of tenants",
     "groups": "the usual number of groups",
+    "few_groups": "the smaller number of groups",
+    "many_groups": "the larger number of groups",
+    "pairs": "number of pairs of turns for each load",
 }
 
 
@@ -88,6 +92,9 @@ def parse_options(words: Sequence[str] | None) -> argparse.Namespace:
         "growth", "measure work that must grow linearly, at a usual size and at ten times that",
         names=10_000, set_size=90, tenants=500, groups=60,
     )  # fmt: skip
+    what(
+        "sharding", "compare the cost of a cycle with many and with few groups", few_groups=2, many_groups=16, pairs=20
+    )
     levels = what("locks", "measure the cost of a cycle as the number of held locks grows", repetitions=3, seconds=4.0)
     levels.add_argument(
         "--levels", type=int, nargs="+", default=[10, 1000, 100_000, 1_000_000], help="numbers of held locks"
@@ -107,6 +114,8 @@ def measured(options: argparse.Namespace) -> Figures:
         return memory(options.count)
     if options.what == "growth":
         return growth(options.names, options.set_size, options.tenants, options.groups)
+    if options.what == "sharding":
+        return sharding(options.few_groups, options.many_groups, options.pairs)
     if options.what == "groups":
         return by_groups(options.levels, options.repetitions, options.seconds, options.idle, options.nodes)
     with LocalCluster() as cluster:
