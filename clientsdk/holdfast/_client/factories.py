@@ -45,7 +45,9 @@ def new_lock(
         raise InvalidArgument("reentrant=True needs a session, because only a session can hold a name several times")
     check_name(name)
     ttl_ms = ttl_ms_of(ttl) if session is None else session.ttl_ms
-    options = options_of(shared=shared, metadata=metadata, lock_delay=lock_delay, reentrant=reentrant)
+    options = None
+    if shared or metadata or reentrant or lock_delay != 0:
+        options = options_of(shared=shared, metadata=metadata, lock_delay=lock_delay, reentrant=reentrant)
     if tree:
         options = tree_options_of(name, options)
     lock = kind(link, name, ttl_ms, wait_ms_of(wait), options, session, renew or session is not None)

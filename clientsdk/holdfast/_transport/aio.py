@@ -11,6 +11,7 @@ from collections.abc import Awaitable, Callable, Coroutine
 from concurrent.futures import wait
 from functools import partial
 from random import Random
+from threading import get_ident
 from typing import Any, Final, TypeVar
 
 from holdfast._transport.base import FAREWELL_LOOK_S, FAREWELL_S, RETRY_S, Connector
@@ -64,6 +65,8 @@ class Link(Connector):
         self._greeted: asyncio.Future[None] | None = None
         """The future for the router's response to HELLO. It is None once the router has sent WELCOME."""
         self._forked = False
+        self._thread = 0
+        """The thread in which the event loop was last seen running."""
         self._callback_tasks: set[asyncio.Task[object]] = set()
         """The running tasks of coroutine callbacks, referenced here so that they are not garbage collected."""
         _links.add(self)
@@ -155,11 +158,15 @@ class Link(Connector):
         self.core.forked()
 
     def current_task(self) -> asyncio.Task[Any] | None:
-        if asyncio.get_running_loop() is not self.loop:
-            raise RuntimeError(
-                "this client belongs to another event loop; create a separate client for each event loop"
-            )
-        return asyncio.current_task(self.loop)
+        task = asyncio.current_task(self.loop)
+        # In Python 3.11, get_running_loop makes a system call. It is not needed while a task runs in the loop's thread.
+        if task is None or get_ident() != self._thread:
+            if asyncio.get_running_loop() is not self.loop:
+                raise RuntimeError(
+                    "this client belongs to another event loop; create a separate client for each event loop"
+                )
+            self._thread = get_ident()
+        return task
 
     def shielded(self, waiter: asyncio.Future[None]) -> asyncio.Future[None]:
         return asyncio.shield(waiter)

@@ -68,9 +68,9 @@ THROTTLE_BACKOFF_MS_MAX: Final = 100.0
 """The maximum extra random delay for a throttled batch. The delay grows with each attempt, because other clients
 compete for the same quota."""
 
-_UNREGISTERED = int(Status.UNREGISTERED)
-_MOVED = int(Status.MOVED)
-_AGAIN = int(Status.AGAIN)
+_UNREGISTERED: Final = int(Status.UNREGISTERED)
+_MOVED: Final = int(Status.MOVED)
+_AGAIN: Final = int(Status.AGAIN)
 _FATAL: Final = frozenset(
     {
         *(Code.BAD_MESSAGE, Code.TOO_LARGE, Code.VERSION, Code.UNAUTHENTICATED, Code.WRONG_CLUSTER, Code.INVALID),
@@ -132,6 +132,11 @@ class ReadChannel:
         """Whether any operation has not been sent yet."""
         return bool(self.queue or self.urgent or self._parked)
 
+    @property
+    def is_idle(self) -> bool:
+        """Whether the channel has no batch and is not throttled, so that it needs no flush and no timer."""
+        return not (self._in_flight or self.resend or self.free_ms or self.waiting)
+
     def call(
         self,
         caller: Caller,
@@ -174,9 +179,14 @@ class ReadChannel:
             del self._runtime.deferred[self]
             self._runtime.flush_soon()
 
+    def _new_batch(self, begun_ms: float, deadline_ms: float) -> Batch:
+        """Return an empty batch, and make the client's flushes and timers visit this channel."""
+        self._runtime.active[self.group] = None
+        return Batch(begun_ms, deadline_ms)
+
     def _start_batch(self) -> Batch:
         now = self._runtime.clock()
-        batch = self._open = Batch(now, now + self._runtime.timeout_ms)
+        batch = self._open = self._new_batch(now, now + self._runtime.timeout_ms)
         self.queue.append(batch)
         if self._runtime.deferred:
             # A caller that waits for this batch issues no other write meanwhile, so a timer would send these releases.
@@ -187,7 +197,7 @@ class ReadChannel:
 
     def _start_urgent_batch(self) -> Batch:
         now = self._runtime.clock()
-        batch = self._open_urgent = Batch(now, now + self._runtime.timeout_ms)
+        batch = self._open_urgent = self._new_batch(now, now + self._runtime.timeout_ms)
         self.urgent.append(batch)
         self._runtime.wake(now + self._runtime.timeout_ms / SHARED_TIME)
         self._runtime.flush_soon()
@@ -224,7 +234,7 @@ class ReadChannel:
             if batch is not None:
                 self._unpark(batch)
             now = self._runtime.clock()
-            batch = self._parked[name] = Batch(now, now + self._runtime.timeout_ms)
+            batch = self._parked[name] = self._new_batch(now, now + self._runtime.timeout_ms)
             self._runtime.wake(now)  # The abandoned write may still be dropped.
         return batch
 
@@ -284,7 +294,7 @@ class ReadChannel:
         if len(self._in_flight) >= BATCHES_IN_FLIGHT_MAX + KEEPALIVE_BATCHES_MAX:
             return
         self._keepalives_due_ms = inf
-        apart = Batch(now_ms, now_ms + self._runtime.timeout_ms)
+        apart = self._new_batch(now_ms, now_ms + self._runtime.timeout_ms)
         for batch in [*self.urgent, *self.queue]:
             kept: list[int] = []
             for at, kind in enumerate(batch.kinds):
@@ -306,6 +316,8 @@ class ReadChannel:
 
     def flush(self, now_ms: float) -> None:
         """Send as many batches as the window allows."""
+        if not (self.queue or self.urgent or self.resend or self.free_ms):
+            return
         if self.order.lines and self._may_send(now_ms):
             self._drop_abandoned()
         if self.resend:
@@ -397,23 +409,28 @@ class ReadChannel:
     def answered(self, request: int, body: bytes) -> None:
         # Decode first. An invalid message closes the connection, and the batch must remain so that it is sent again.
         answers = decode_answers(body)
+        statuses, tokens, deadlines, details = answers.statuses, answers.tokens, answers.deadlines, answers.details
+        if not len(statuses) == len(tokens) == len(deadlines):
+            raise ValueError("the columns of a response differ in length")
         batch = self._in_flight.pop(request, None)
         if batch is None:
             return
-        statuses, details, sent_ms = answers.statuses, answers.details, batch.sent_ms
+        sent_ms = batch.sent_ms
         if len(statuses) == len(batch.callers):
             self._forget(batch)
             if statuses and statuses[0] == _UNREGISTERED:
                 self._unregistered(batch)
             if batch.voided:
                 self._fail_voided(batch, statuses)
-            for at, (caller, kind, status, token, deadline, seq) in enumerate(
-                zip(batch.callers, batch.kinds, statuses, answers.tokens, answers.deadlines, batch.seqs, strict=True)
-            ):
+            # Compiled code indexes lists much faster than it iterates over a ``zip``.
+            kinds, seqs = batch.kinds, list(batch.seqs)
+            for at, caller in enumerate(batch.callers):
+                status = statuses[at]
                 if status == _AGAIN:
                     self._again(batch, at)
                 else:
-                    caller.answered(kind, status, token, deadline, details.get(at) if details else None, seq, sent_ms)
+                    detail = details.get(at) if details else None
+                    caller.answered(kinds[at], status, tokens[at], deadlines[at], detail, seqs[at], sent_ms)
         else:
             self._abandon(batch, OutcomeUnknown("the response does not match the request"))
         # Flush last, so that operations which the callers have just issued are sent together with the queued ones.
@@ -430,7 +447,7 @@ class ReadChannel:
     def _again(self, batch: Batch, at: int) -> None:
         """Queue a read again, with its original deadline, because its result did not fit into the response."""
         if self._open is None or self._open.deadline_ms != batch.deadline_ms or self._open.full:
-            self._open = Batch(batch.begun_ms, batch.deadline_ms)
+            self._open = self._new_batch(batch.begun_ms, batch.deadline_ms)
             self.queue.append(self._open)
             self._runtime.flush_soon()
         self._open.add_from(batch, at)
@@ -492,6 +509,7 @@ class ReadChannel:
 
     def _send_at(self, batch: Batch, due_ms: float) -> None:
         batch.resend_ms = due_ms
+        self._runtime.active[self.group] = None
         self.resend.append(batch)
         self._runtime.wake(batch.resend_ms)
 
@@ -502,6 +520,7 @@ class ReadChannel:
         self.hurry()
         now_ms = self._runtime.clock()
         self._throttle = refusal
+        self._runtime.active[self.group] = None
         self.free_ms = max(self.free_ms, now_ms + refusal.retry_after_ms)
         self._runtime.wake(self.free_ms)
         for batch in list(self.queue):
@@ -540,7 +559,7 @@ class ReadChannel:
         apart = batch.priority(self._runtime.vouched)
         if not apart or len(apart) == len(batch.callers) or batch.client != self.client:
             return
-        part = Batch(batch.begun_ms, batch.deadline_ms)
+        part = self._new_batch(batch.begun_ms, batch.deadline_ms)
         for at in apart:
             part.add_from(batch, at)
             batch.callers[at] = NOBODY
@@ -574,6 +593,8 @@ class ReadChannel:
 
     def expire(self, now_ms: float) -> None:
         """Fail the operations whose deadline has passed, and queue overdue batches for a retry."""
+        if self.is_idle:
+            return
         if self._parked:
             self._drop_abandoned()
             for name in [name for name, batch in self._parked.items() if batch.deadline_ms <= now_ms]:
@@ -648,6 +669,8 @@ class ReadChannel:
             self._abandon(batch, error)
 
     def next_due_ms(self) -> float:
+        if self.is_idle:
+            return inf
         due = min((batch.deadline_ms for batch in (*self.urgent, *self.queue, *self._parked.values())), default=inf)
         if self._keepalives_due_ms > self._runtime.now_ms:
             due = min(due, self._keepalives_due_ms)
@@ -701,7 +724,7 @@ class WriteChannel(ReadChannel):
         shared_ms = runtime.timeout_ms / SHARED_TIME
         batch = self._open
         if batch is None:
-            batch = self._open = Batch(now_ms, now_ms + runtime.timeout_ms)
+            batch = self._open = self._new_batch(now_ms, now_ms + runtime.timeout_ms)
             self.queue.append(batch)
             runtime.wake(now_ms + shared_ms)
         batch.add(caller, RELEASE, name, 0, token, 0, 0, None)
@@ -743,7 +766,7 @@ class WriteChannel(ReadChannel):
 
     @property
     def watermark(self) -> int:
-        watermark = next(iter(self._unanswered), self.next_seq)
+        watermark = next(iter(self._unanswered)) if self._unanswered else self.next_seq
         if self._parts:
             watermark = min(watermark, *(part.seqs[0] for part in self._parts))
         return min(watermark, *self._pinned) if self._pinned else watermark

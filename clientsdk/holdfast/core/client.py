@@ -39,6 +39,7 @@ Without pings, a NAT would drop the idle connection, and the grant would never a
 DEAD_MS: Final = 2000.0
 """The time after which the client drops a connection whose router does not respond to pings."""
 
+_ANSWERS: Final = int(Msg.ANSWERS)
 _SLOT_GROUPS: Final = struct.Struct(f"<{SLOTS}H")
 
 
@@ -146,6 +147,12 @@ class ClientCore(Runtime):
         """Return every group that owns a slot."""
         return self._all_groups
 
+    def _active_groups(self) -> list[GroupClient]:
+        """Return the groups in :attr:`active`, in ascending order."""
+        numbers = list(self.active)
+        numbers.sort()
+        return [self.groups[number] for number in numbers if number in self.groups]
+
     # Connection.
 
     def start(self, tenant: int, signing_key: bytes = b"", role: str = "", prefix: str = "") -> None:
@@ -222,7 +229,7 @@ class ClientCore(Runtime):
     @property
     def busy(self) -> bool:
         """Whether a request is in flight or a write is waiting to be sent."""
-        return any(group.busy or group.writes.waiting for group in self.groups.values())
+        return any(group.busy or group.writes.waiting for group in self._active_groups())
 
     # Saving and resuming across an agent reload.
 
@@ -319,7 +326,7 @@ class ClientCore(Runtime):
     def message(self, kind: int, group: int, request: int, body: bytes) -> None:
         """Handle a message from the router. If this raises one of ``UNREADABLE``, the connection must be closed."""
         self.now_ms = self._received_ms = self.clock()
-        if kind == Msg.ANSWERS:
+        if kind == _ANSWERS:
             receiver = self._requests.pop(request, None)
             if receiver is not None:
                 receiver.answered(request, body)
@@ -376,8 +383,10 @@ class ClientCore(Runtime):
         now_ms = self.now_ms = self.clock()
         if now_ms - self._checked_ms > 2 * LOOK_MS:
             self._check_clocks()  # The wall clock may have been slewed while the client was idle.
-        for group in list(self.groups.values()):
+        for group in self._active_groups():
             group.flush(now_ms)
+            if group.is_idle:
+                self.active.pop(group.number, None)
 
     # Time.
 
@@ -410,7 +419,7 @@ class ClientCore(Runtime):
             hold.wait_over()
         while self._later and self._later[0][0] <= now_ms:
             heappop(self._later)[2]()
-        for group in list(self.groups.values()):
+        for group in self._active_groups():
             group.advance(now_ms)
         self._listen(now_ms)
         self.flush()
@@ -419,7 +428,7 @@ class ClientCore(Runtime):
     def _listen(self, now_ms: float) -> None:
         """Ping a silent router, and disconnect if it stays silent. A suspended router process keeps its connections
         open."""
-        groups = self.groups.values()
+        groups = self._active_groups()
         busy = bool(self.watches) or any(group.busy for group in groups)
         before, self._listens = self._listens, self.connected and (busy or any(group.tickets for group in groups))
         silence_ms = SILENCE_MS if busy else WAITING_SILENCE_MS
@@ -432,14 +441,15 @@ class ClientCore(Runtime):
             self.driver.send(Msg.PING, 0, 0, b"")
 
     def _next_due_ms(self, now_ms: float) -> float:
-        due_ms = min(self.leases.next_due_ms(), self.waits.next_due_ms())
+        leases_due_ms = self.leases.next_due_ms()
+        due_ms = min(leases_due_ms, self.waits.next_due_ms())
         if self._later:
             due_ms = min(due_ms, self._later[0][0])
         if self.deferred and self.wakes_for_deferred:
             due_ms = min(due_ms, *self.deferred.values())
-        if self.watches:
+        if self.watches or leases_due_ms != inf:
             due_ms = min(due_ms, now_ms + LOOK_MS)
-        for group in self.groups.values():
+        for group in self._active_groups():
             due_ms = min(due_ms, group.next_due_ms())
             if group.leases or group.busy:
                 due_ms = min(due_ms, now_ms + LOOK_MS)

@@ -24,7 +24,7 @@ from holdfast.protocol.messages import GroupRole, Msg, Refusal, Request
 
 from .batch import NOBODY
 from .channel import OVERDUE_MS, ReadChannel, WriteChannel
-from .runtime import RETRY_MS_MAX, UNTIMED, Runtime, Waiter, Wheel, fail, settle
+from .runtime import RETRY_MS_MAX, UNTIMED, Runtime, Timed, Waiter, Wheel, fail, settle
 from .trace import TraceContext
 
 ELSEWHERE_MS: Final = 20.0
@@ -114,11 +114,10 @@ def reason_of(detail: object) -> tuple[Reason, str]:
             return Reason.EXPIRED, ""
 
 
-class AbstractHold:
+class AbstractHold(Timed):
     """The methods of :class:`holdfast.core.lock.Hold` that groups, leases and the client use."""
 
-    __slots__ = ("bucket",)
-    bucket: int
+    __slots__ = ()
 
     def granted(self, token: int, name: str) -> None:
         """Handle the grant of the lock ``name`` to this queued acquire. The lease deadline does not change."""
@@ -146,7 +145,7 @@ class AbstractHold:
         raise NotImplementedError
 
 
-class Lease:
+class Lease(Timed):
     """The client's view of one lease.
 
     Only two responses extend the lease. One is a keepalive response that confirms the client's change number. The other
@@ -155,7 +154,7 @@ class Lease:
     """
 
     __slots__ = (
-        "_busy", "_fetching", "_latest_change", "_promise_ms", "_redeemable_ms", "_waiters", "bucket", "change",
+        "_busy", "_fetching", "_latest_change", "_promise_ms", "_redeemable_ms", "_waiters", "change",
         "doubted", "group", "number", "over", "renewed_ms", "text", "ttl_ms", "until_ms",
     )  # fmt: skip
 
@@ -321,7 +320,8 @@ class Lease:
     def close(self) -> None:
         """Remove the lease from its group and from the timer wheel."""
         self.group.wheel.discard(self)
-        self.group.leases.pop(self.number, None)
+        if self.number in self.group.leases:
+            del self.group.leases[self.number]
         if self._waiters:
             self._settle_waiters()
 
@@ -472,13 +472,17 @@ class GroupClient:
         """Whether a request to this group is in flight."""
         return bool(self._registering) or self.writes.busy or self.reads.busy
 
+    @property
+    def is_idle(self) -> bool:
+        """Whether flushes and timers can skip this group. Its leases have their own timers."""
+        return self.writes.is_idle and self.reads.is_idle and not (self._registering or self.tickets)
+
     def flush(self, now_ms: float) -> None:
         self._queried = NOT_QUERIED
         if self.writes.client == 0 and not self._registering and self.writes.waiting:
             self._register(now_ms)
-        for channel in (self.writes, self.reads):
-            if channel.queue or channel.urgent or channel.resend or channel.free_ms:
-                channel.flush(now_ms)
+        self.writes.flush(now_ms)
+        self.reads.flush(now_ms)
 
     def advance(self, now_ms: float) -> None:
         self.writes.expire(now_ms)
@@ -642,6 +646,7 @@ class GroupClient:
 
     def query_tickets(self) -> None:
         """Query the state of every waiting ticket and every rarely renewed lock, because events may have been lost."""
+        self.runtime.active[self.number] = None
         youngest = next(reversed(self.tickets), 0)
         if youngest == self._queried:
             return

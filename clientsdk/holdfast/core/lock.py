@@ -482,6 +482,7 @@ class Hold(AbstractHold):
         if self.session is None:
             self.lease = PlainLease(self, seq, sent_ms, deadline_ms)
         self.group.tickets[seq] = self
+        self.core.active[self.group.number] = None
         if self._wait_until_ms != inf:
             self.core.waits.add(self, self._wait_until_ms + TICKET_GRACE_MS)
         if self._waiter is None or self._waiter.done():
@@ -903,7 +904,8 @@ class PlainLease(LockLease):
         self.group.held[hold.token] = self
 
     def detach(self, hold: Hold) -> None:
-        self.group.held.pop(hold.token, None)
+        if hold.token in self.group.held:
+            del self.group.held[hold.token]
         self.close()
 
     def give_up(self) -> None:

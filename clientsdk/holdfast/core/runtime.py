@@ -106,6 +106,11 @@ class Runtime:
         self._tiebreak = 0
         self.repeats = 0
         """The number of operations that are waiting for a retry timer. They are in no channel during that time."""
+        self.active: dict[int, None] = {}
+        """The numbers of the groups that may have a batch, a request in flight or a ticket.
+
+        Flushes and timers visit only these groups. A group is added when it gets work, and removed by a flush.
+        """
         self.deferred: dict[Deferring, float] = {}
         """The channels in which lazy releases are waiting, each with the time at which the wait ends."""
         self.wakes_for_deferred = True
@@ -175,7 +180,10 @@ GRAIN_MS: Final = 1 << GRAIN_BITS
 UNTIMED: Final = -1
 
 
-class Timed(Protocol):
+class Timed:
+    """The base class of the items of a :class:`Wheel`."""
+
+    __slots__ = ("bucket",)
     bucket: int
     """The item's bucket number, managed by the wheel. It is ``UNTIMED`` if the item is not scheduled."""
 

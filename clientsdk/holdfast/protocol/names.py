@@ -6,6 +6,7 @@ The error messages for invalid names must not change. The state machine returns 
 from __future__ import annotations
 
 import re
+from typing import Final
 from zlib import crc32
 
 from holdfast.protocol.errors import InvalidName
@@ -17,10 +18,10 @@ SEPARATORS = ("/", ":")
 _SEPARATOR = re.compile("|".join(SEPARATORS))
 _SLASH = re.compile("/")
 _CONTROL = re.compile(r"[\x00-\x1f\x7f-\x9f]")
-_SLOT_MASK = SLOTS - 1
+_SLOT_MASK: Final = SLOTS - 1
 
 
-def check_name(name: str) -> None:
+def check_name(name: object) -> None:
     """Raise :class:`InvalidName` unless ``name`` is 1 to 512 bytes of UTF-8 without control characters."""
     if type(name) is not str:
         kind = type(name).__name__
