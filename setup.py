@@ -20,7 +20,7 @@ COMPILED = {
     # core/call is not compiled, because interpreted classes of the router and the agent inherit from it.
     "clientsdk/holdfast": """
         core/channel core/client core/clocks core/delegated core/lease core/lock core/refusals core/runtime core/session
-        core/batch core/claim core/confirmations core/watch _util/sampling
+        core/batch core/claim core/confirmations core/watch _util/sampling protocol/names
     """,
     "shard/holdfast_shard": """
         raft/host raft/links raft/log raft/member raft/replica raft/replication raft/segments
@@ -30,8 +30,8 @@ COMPILED = {
         machine/work
     """,
     "router/holdfast_router": """
-        admission/limiter
-        dispatch/group dispatch/groups dispatch/queues
+        admission/limiter admission/priority
+        dispatch/group dispatch/groups dispatch/queues dispatch/records
         sdk/connection sdk/requests
     """,
 }

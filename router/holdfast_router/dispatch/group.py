@@ -18,17 +18,18 @@ from holdfast.protocol.frames import DROPPED, UNREADABLE, Status, decode_raw_lis
 from holdfast.protocol.messages import GroupRole, Msg, Refusal
 
 from ..operation_kinds import LOOKING_AT_MANY
+from .decoders import decode_tokens
 from .queues import SendQueue
-from .records import GroupRequest, InFlight, Outcome, PendingBatch, decode_tokens
+from .records import GroupRequest, InFlight, Outcome, PendingBatch
 
 RETRY_S = 0.02
 """The delay before retrying a node that denied being the leader without naming another leader."""
 _PAUSE_MS = 100
 """The Retry-After for batches that exceed the resend budget. It gives the budget of a busy group time to grow again."""
 
-_PAIR = b"\x92"
+_PAIR: Final = b"\x92"
 """The msgpack header of a :class:`~holdfast.protocol.messages.GroupRequestBody`, which is built from encoded parts."""
-_TRIPLE = b"\x93"
+_TRIPLE: Final = b"\x93"
 """The msgpack header of a group request body that also has a trace context."""
 
 PUT_OFF_ROWS: Final = 32
@@ -169,13 +170,14 @@ class GroupDispatch:
                 in_flight, Refusal(Code.BAD_MESSAGE, "the node could not decode a batch in this group request")
             )
             return
-        for batch, answer in zip(in_flight.batches, map(bytes, answers), strict=True):
-            if batch.looks and answer != DROPPED:
-                self.looked[batch.tenant] += looked_at(batch.looks, answer)
+        for at, batch in enumerate(in_flight.batches):
+            answer = bytes(answers[at])
             if answer == DROPPED:
                 self._reject_one(batch, self.send_queues[in_flight.kind].overdue(batch))
-            else:
-                self._finish(batch, answer)
+                continue
+            if batch.looks:
+                self.looked[batch.tenant] += looked_at(batch.looks, answer)
+            self._finish(batch, answer)
 
     def refused(self, request: int, refusal: Refusal, now: float) -> None:
         self._now = now

@@ -1,16 +1,15 @@
-"""Records for the batches and requests that are sent to groups, and partial decoders for batches and their results.
+"""Records for the batches and requests that are sent to groups.
 
-They are in a separate module because compiled modules cannot define msgspec structs (ADR 7).
+They are plain classes, whose fields compiled code reads directly (ADR 7). Instances are compared by identity.
 """
 
 from __future__ import annotations
 
 from typing import Protocol
 
-import msgspec
-
-from holdfast.protocol.frames import Options, decoder
 from holdfast.protocol.messages import Refusal
+
+from .decoders import AnswerTokens, BatchKinds, BatchOptions  # noqa: F401 - version 0.4.0 defined them here
 
 
 class BatchObserver(Protocol):
@@ -25,103 +24,93 @@ class BatchObserver(Protocol):
         """Record the leader's TIMES message for the batch."""
 
 
-class PendingBatch(msgspec.Struct, eq=False):
-    """A batch that the router has received and not yet completed. Instances are compared by identity.
+class PendingBatch:
+    """A batch that the router has received and not yet completed.
 
     ``caller`` and ``request`` identify the recipient of the response. Times are on the event loop's clock.
     """
 
-    caller: object
-    request: int
-    kind: int
-    body: bytes
-    deadline: float
-    client: int = 0
-    operations: int = 1
-    tenant: int = 0
-    weight: int = 1
-    """The tenant's weight, which determines its share of a busy group."""
-    priority: bool = False
-    """Whether the batch has only priority operations (:mod:`holdfast.protocol.frames`).
+    def __init__(
+        self, caller: object, request: int, kind: int, body: bytes, deadline: float, client: int = 0,
+        operations: int = 1, tenant: int = 0, weight: int = 1, priority: bool = False, arrived: float = 0.0,
+    ) -> None:  # fmt: skip
+        self.caller = caller
+        self.request = request
+        self.kind = kind
+        self.body = body
+        self.deadline = deadline
+        self.client = client
+        self.operations = operations
+        self.tenant = tenant
+        self.weight = weight
+        """The tenant's weight, which determines its share of a busy group."""
+        self.priority = priority
+        """Whether the batch has only priority operations (:mod:`holdfast.protocol.frames`).
 
-    Such batches are sent first and are not rejected because of load.
-    """
-    arrived: float = 0.0
-    sends: int = 0
-    """The number of times that the batch was sent."""
-    copies: int = 0
-    """The number of times that the batch was sent and not definitely rejected. Any of these attempts may take
-    effect."""
-    done: bool = False
-    looks: bytes = b""
-    """The kinds of the batch's operations. This is empty unless the tenant is charged for the rows that the operations
-    scan."""
-    began_s: float = 0.0
-    """The arrival time according to ``perf_counter``. The event loop's clock has only millisecond resolution."""
-    trace: BatchObserver | None = None
-    is_unpaid: bool = False
-    """Whether the batch was admitted while its group was stalled. The tenant pays only if the group responds to it."""
+        Such batches are sent first and are not rejected because of load.
+        """
+        self.arrived = arrived
+        self.sends = 0
+        """The number of times that the batch was sent."""
+        self.copies = 0
+        """The number of times that the batch was sent and not definitely rejected. Any of these attempts may take
+        effect."""
+        self.done = False
+        self.looks = b""
+        """The kinds of the batch's operations. This is empty unless the tenant is charged for the rows that the
+        operations scan."""
+        self.began_s = 0.0
+        """The arrival time according to ``perf_counter``. The event loop's clock has only millisecond resolution."""
+        self.trace: BatchObserver | None = None
+        self.is_unpaid = False
+        """Whether the batch was admitted while its group was stalled. The tenant pays only if the group responds to
+        it."""
+
+    def copy_for(self, caller: object, arrived: float, deadline: float) -> PendingBatch:
+        """Return a copy of this unsent batch whose outcome goes to ``caller``."""
+        copy = PendingBatch(
+            caller, self.request, self.kind, self.body, deadline, self.client, self.operations, self.tenant,
+            self.weight, self.priority, arrived,
+        )  # fmt: skip
+        copy.looks, copy.began_s, copy.trace, copy.is_unpaid = self.looks, self.began_s, self.trace, self.is_unpaid
+        return copy
 
 
-class GroupRequest(msgspec.Struct):
+class GroupRequest:
     """An encoded group request that is ready to be sent to ``node``."""
 
-    node: int
-    kind: int
-    request: int
-    body: bytes
+    def __init__(self, node: int, kind: int, request: int, body: bytes) -> None:
+        self.node = node
+        self.kind = kind
+        self.request = request
+        self.body = body
 
 
-class Outcome(msgspec.Struct, eq=False):
-    batch: PendingBatch
-    answers: bytes | None
-    refusal: Refusal | None = None
+class Outcome:
+    """The results of a batch, or its rejection."""
+
+    def __init__(self, batch: PendingBatch, answers: bytes | None, refusal: Refusal | None = None) -> None:
+        self.batch = batch
+        self.answers = answers
+        self.refusal = refusal
 
 
-class Sample(msgspec.Struct, frozen=True, gc=False):
+class Sample:
     """The values that the concurrency limit records when a group request is sent."""
 
-    at: float
-    operations: int
-    in_flight: int
-    """The total number of operations in flight at that time, including those of this request."""
+    def __init__(self, at: float, operations: int, in_flight: int) -> None:
+        self.at = at
+        self.operations = operations
+        self.in_flight = in_flight
+        """The total number of operations in flight at that time, including those of this request."""
 
 
-class InFlight(msgspec.Struct, eq=False):
+class InFlight:
     """A group request that has been sent and has no response yet."""
 
-    node: int
-    term: int
-    kind: int
-    sample: Sample
-    batches: list[PendingBatch]
-
-
-class BatchKinds(msgspec.Struct, array_like=True, gc=False):
-    client: int
-    watermark: int
-    kinds: bytes
-
-
-class BatchLeases(BatchKinds, array_like=True, gc=False):
-    seqs: msgspec.Raw
-    names: msgspec.Raw
-    leases: list[int]
-
-
-class BatchOptions(BatchLeases, array_like=True, gc=False):
-    tokens: msgspec.Raw
-    ttls: msgspec.Raw
-    waits: msgspec.Raw
-    options: dict[int, Options]
-
-
-class AnswerTokens(msgspec.Struct, array_like=True, gc=False):
-    statuses: bytes
-    tokens: list[int]
-
-
-decode_kinds = decoder(BatchKinds)
-decode_leases = decoder(BatchLeases)
-decode_options = decoder(BatchOptions)
-decode_tokens = decoder(AnswerTokens)
+    def __init__(self, node: int, term: int, kind: int, sample: Sample, batches: list[PendingBatch]) -> None:
+        self.node = node
+        self.term = term
+        self.kind = kind
+        self.sample = sample
+        self.batches = batches

@@ -239,7 +239,7 @@ class InternalClient:
     async def carry(self, group: int, batch: PendingBatch, wait_s: float) -> Outcome:
         """Send a batch and wait up to ``wait_s`` seconds for its outcome."""
         call, now = InternalCall(), self._clock()
-        self._submit(group, msgspec.structs.replace(batch, caller=call, arrived=now, deadline=now + wait_s))
+        self._submit(group, batch.copy_for(call, now, now + wait_s))
         return await call.outcome()
 
     async def ask(
@@ -290,8 +290,8 @@ class InternalClient:
         body = encode(Stamped(tenant, slot.to_bytes(2, "little") * len(operations.kinds), operations))
         message = Msg.READ if kind >= FIRST_READ else Msg.OPS
         # Internal batches get priority. They are few and small, and must not wait behind a tenant's load.
-        looks = operations.kinds if charged else b""
-        batch = PendingBatch(None, 0, message, body, 0.0, operations.client, tenant=tenant, priority=True, looks=looks)
+        batch = PendingBatch(None, 0, message, body, 0.0, operations.client, tenant=tenant, priority=True)
+        batch.looks = operations.kinds if charged else b""
         return answers_of(await self.carry(group, batch, wait_s))
 
 

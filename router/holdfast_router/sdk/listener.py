@@ -46,7 +46,8 @@ from holdfast.protocol.tls import Certificates
 from holdfast.protocol.tracing import decode_traced_request
 from holdfast.servers.connections import Acceptor, NewConnections, host_of
 
-from ..dispatch.records import PendingBatch, decode_leases
+from ..dispatch.decoders import decode_leases
+from ..dispatch.records import PendingBatch
 from ..meta.directory import Directory, Gone
 from ..operation_kinds import has_new_work
 from .connection import ClientConnection, attribution

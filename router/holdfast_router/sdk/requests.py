@@ -37,9 +37,10 @@ from ..admission.decision import LATER, RATE, Decision, Denied
 from ..admission.large_reads import SMALL_BYTES, TRANSLATED_WEIGHT, LargeReads
 from ..admission.limiter import RateLimiter
 from ..admission.priority import PriorityBudgets, PriorityRequest
+from ..dispatch.decoders import decode_kinds, decode_leases, decode_options
 from ..dispatch.group import GroupDispatch
 from ..dispatch.groups import Groups, no_such_group
-from ..dispatch.records import Outcome, PendingBatch, decode_kinds, decode_leases, decode_options
+from ..dispatch.records import Outcome, PendingBatch
 from ..meta.client import InternalCall
 from ..meta.directory import Directory
 from ..operation_kinds import LOOKING_AT_MANY, NAMING_PREFIX, PRIVATE_READS, READS, WRITES, has_new_work
@@ -140,8 +141,9 @@ class Requests:
                 return
         batch = PendingBatch(
             caller, request, kind, data, now + time_left_s, operations=operations,
-            tenant=tenant.number, weight=tenant.weight, priority=priority, arrived=now, began_s=perf_counter(),
+            tenant=tenant.number, weight=tenant.weight, priority=priority, arrived=now,
         )  # fmt: skip
+        batch.began_s = perf_counter()
         tracer = self._tracer
         if decoded.traced or (tracer.ratio and not caller.is_router and random() < tracer.ratio):  # noqa: S311
             batch.trace = tracer.begin_batch(group, batch, bytes(decoded.traced), own=caller.is_router)
@@ -457,21 +459,20 @@ def _send_delayed(caller: ClientConnection, group: int, request: int, refusal: R
         caller.refuse_without_penalty(group, request, refusal)
 
 
-NO_SLOT = b"\xff\xff"
-_MASK = SLOTS - 1
+NO_SLOT: Final = b"\xff\xff"
+_MASK: Final = SLOTS - 1
 
 
 class RequestChecker:
     """Validates a batch and adds its tenant and slots. It works on whole columns, without an object per operation.
 
     The whole batch is decoded although only the names and kinds are used. If a node could not decode the batch, the
-    other batches in the same group request would fail too. Group numbers are compared in their encoded form of two
-    little-endian bytes per slot.
+    other batches in the same group request would fail too.
     """
 
     def __init__(self, table: SlotTable) -> None:
         self.version = table.version
-        self._groups = [table.groups[at : at + 2] for at in range(0, 2 * SLOTS, 2)]
+        self._groups = [int.from_bytes(table.groups[at : at + 2], "little") for at in range(0, 2 * SLOTS, 2)]
         self._packed = [slot.to_bytes(2, "little") for slot in range(SLOTS)]
 
     def check_batch(
@@ -501,7 +502,7 @@ class RequestChecker:
             == len(decoded.waits)
         ):
             raise BadMessage("the columns of this batch differ in length")
-        if kinds.translate(None, WRITES if kind == Msg.OPS else READS):
+        if kinds.translate(None, READS if kind == _READ else WRITES):
             raise BadMessage("this batch contains an operation kind that is not allowed in its message type")
         if decoded.options or kinds.translate(None, allowed):
             check_operations(principal, kinds, decoded.names, decoded.options)
@@ -522,13 +523,12 @@ class RequestChecker:
         check_tenant(principal.tenant)
         check_permission(principal, KeyRole.READ, asked.name)
         slot = slot_of(principal.tenant, asked.name)
-        if asked.on and not asked.prefix and self._groups[slot] != group.to_bytes(2, "little"):
+        if asked.on and not asked.prefix and self._groups[slot] != group:
             raise Moved(f"group {group} does not store this lock name: fetch the slot table again")
         return asked
 
     def _slots(self, tenant: int, group: int, kinds: bytes, names: list[str]) -> bytes:
         groups, packed = self._groups, self._packed
-        wanted = group.to_bytes(2, "little")
         parts: list[bytes] = []
         for at, name in enumerate(names):
             if not name or (kinds[at] >= _CLAIM and kinds[at] in NAMING_PREFIX):
@@ -537,7 +537,7 @@ class RequestChecker:
             if "{" in name:
                 name = tag_of(name)
             slot = crc32(name.encode(), tenant) & _MASK
-            if groups[slot] != wanted:
+            if groups[slot] != group:
                 raise Moved(f"group {group} does not store the lock name of operation {at}: fetch the slot table again")
             parts.append(packed[slot])
         return b"".join(parts)

@@ -40,7 +40,8 @@ from holdfast.servers.telemetry import TraceBudget
 from holdfast.servers.telemetry.histogram import Durations, Exemplar
 from holdfast.servers.telemetry.tracing import Attributes, Span
 
-from ..dispatch.records import PendingBatch, decode_kinds, decode_tokens
+from ..dispatch.decoders import decode_kinds, decode_tokens
+from ..dispatch.records import PendingBatch
 from .recent import RecentTraces, Trace
 
 WAITING_PER_TENANT_MAX: Final = 256
