@@ -58,6 +58,16 @@ def parse_options(words: list[str] | None) -> tuple[Options, argparse.Namespace]
     alone = "numbers of single-caller processes to measure"
     parser.add_argument("--alone", nargs="*", type=int, default=usual.alone, metavar="PROCESSES", help=alone)
     parser.add_argument("--only-alone", action="store_true", help="measure only the single-caller processes")
+    parser.add_argument(
+        "--turns", type=int, default=usual.turns, help="number of times to measure the single-caller processes"
+    )
+    parser.add_argument(
+        "--work-ms",
+        nargs="+",
+        type=float,
+        default=usual.work_ms,
+        help="times for which single-caller processes sleep under each lock, in milliseconds",
+    )
     parser.add_argument("--seconds", type=float, default=usual.seconds, help="duration of each measurement in seconds")
     parser.add_argument(
         "--warm-up", type=float, default=usual.warm_up_s, help="seconds of load before each measurement starts"
@@ -91,14 +101,16 @@ def parse_options(words: list[str] | None) -> tuple[Options, argparse.Namespace]
         parser.error(
             f"--seconds must be above 0 and at most {LOAD_S_MAX / 2:g}, and --warm-up at most {LOAD_S_MAX / 4:g}"
         )
-    if min([*chosen.concurrency, *chosen.processes, *chosen.alone, chosen.repetitions]) < 1:
-        parser.error("--concurrency, --processes, --alone and --repetitions must be at least 1")
+    if min([*chosen.concurrency, *chosen.processes, *chosen.alone, chosen.repetitions, chosen.turns]) < 1:
+        parser.error("--concurrency, --processes, --alone, --repetitions and --turns must be at least 1")
     options = Options(
         peers=tuple(chosen.peers),
         concurrency=tuple(sorted(chosen.concurrency)),
         processes=tuple(sorted(chosen.processes)),
         alone=tuple(sorted(chosen.alone)),
         only_alone=chosen.only_alone,
+        turns=chosen.turns,
+        work_ms=tuple(sorted(chosen.work_ms)),
         seconds=chosen.seconds,
         warm_up_s=chosen.warm_up,
         warm_servers=not chosen.cold,
@@ -114,8 +126,7 @@ def measured(options: Options, keep: Path | None) -> Comparison:
     """Run the comparison. Save the results after every repetition, so that they survive an interrupted run."""
     with tempfile.TemporaryDirectory(prefix="holdfast-compare-") as directory:
         run = Run(options, Path(directory) / "rawload")
-        for number in range(options.repetitions):
-            run.repetition(number)
+        for _ in run.steps():
             if keep is not None:
                 keep.parent.mkdir(parents=True, exist_ok=True)
                 keep.write_bytes(msgspec.json.format(msgspec.json.encode(run.found), indent=1))

@@ -13,6 +13,7 @@ import itertools
 import mmap
 import multiprocessing
 import os
+import resource
 import select
 import sys
 import threading
@@ -119,8 +120,10 @@ def work_in_child(module: ClientModule, part: Part, worker: int, log: CycleLog, 
         client.release(client.acquire(name))
     parent.send(None)
     parent.recv()  # Wait until all workers have connected, which would be slow under load.
+    slept = resource.getrusage(resource.RUSAGE_SELF).ru_nvcsw
     run_cycles_blocking(client, worker, names_of(part, worker), log, module.ERRORS, part.hold_s)
-    parent.send(timings_of(log, *parent.recv()))
+    slept = resource.getrusage(resource.RUSAGE_SELF).ru_nvcsw - slept
+    parent.send((timings_of(log, *parent.recv()), slept, len(log)))
     os._exit(0)
 
 
@@ -147,13 +150,14 @@ def run_forked(module: ClientModule, part: Part) -> Timings:
     stopping.set()
     for child in children:
         child.send(window)
-    every: list[Timings] = [child.recv() for child in children]
+    every, slept, cycles = zip(*(child.recv() for child in children), strict=True)
     for process in multiprocessing.active_children():
         process.join()
     return Timings(
         sorted(took for timings in every for took in timings.acquires),
         sorted(took for timings in every for took in timings.cycles),
         errors=dict(sum((Counter(timings.errors) for timings in every), Counter[str]())),
+        wake_ups=sum(slept) / max(1, sum(cycles)),
     )
 
 

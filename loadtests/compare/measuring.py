@@ -50,6 +50,8 @@ class Sample(msgspec.Struct, frozen=True):
         servers_us, clients_us: CPU microseconds per cycle.
         foreign_cores: The number of cores that unrelated processes kept busy.
         stolen: The fraction of the machine's CPU time that the hypervisor gave to other guests.
+        wake_ups: The wake-ups of the client per cycle. They are counted only for single-caller processes.
+        entries: The entries that the service added to its replicated logs per cycle, if it reports them.
     """
 
     cycles_per_s: float
@@ -60,6 +62,8 @@ class Sample(msgspec.Struct, frozen=True):
     foreign_cores: float
     stolen: float
     errors: dict[str, int]
+    wake_ups: float | None = None
+    entries: float | None = None
 
 
 class Gap(msgspec.Struct, frozen=True):
@@ -100,13 +104,16 @@ class Bench:
         with self._loaders(kind, cell) as loaders:
             time.sleep(self._warm_up_s)
             servers = self._peer.pids()
+            first, first_at = self._peer.log_entries(), time.monotonic()
             before = _CpuReading.now(servers, loaders.pids())
             time.sleep(seconds)
             after = _CpuReading.now(servers, loaders.pids())
+            last, last_at = self._peer.log_entries(), time.monotonic()
             every = loaders.collect(before.at, after.at)
         if self._peer.pids() != servers:
             raise PeerFailed("a server exited during the measurement")
-        return _sample(before, after, every)
+        entries_per_s = None if first is None or last is None else (last - first) / (last_at - first_at)
+        return _sample(before, after, every, entries_per_s)
 
     def hand_offs(self, kind: Kind, hold_s: float, seconds: float) -> list[float]:
         """Return the sorted hand-off times in seconds. Raises :class:`LoadFailed`."""
@@ -213,7 +220,7 @@ class _Tree:
         return total
 
 
-def _sample(before: _CpuReading, after: _CpuReading, every: Sequence[Timings]) -> Sample:
+def _sample(before: _CpuReading, after: _CpuReading, every: Sequence[Timings], entries_per_s: float | None) -> Sample:
     seconds = after.at - before.at
     acquires = list(heapq.merge(*(timings.acquires for timings in every)))
     cycles = list(heapq.merge(*(timings.cycles for timings in every)))
@@ -232,4 +239,6 @@ def _sample(before: _CpuReading, after: _CpuReading, every: Sequence[Timings]) -
         round(max(0.0, (after.machine - before.machine - servers - clients) / seconds), 2),
         round((after.stolen - before.stolen) / seconds / (psutil.cpu_count() or 1), 3),
         dict(errors),
+        None if every[0].wake_ups is None else round(every[0].wake_ups, 2),
+        None if entries_per_s is None else round(entries_per_s * seconds / len(cycles), 2),
     )

@@ -57,6 +57,7 @@ class Timings(msgspec.Struct):
         granted: For each worker that completed a cycle, the times of its grants on CLOCK_MONOTONIC.
         handoffs: The durations of the hand-offs.
         errors: The number of failed calls by exception type. A failed call does not count as a cycle.
+        wake_ups: How often the threads of a forked worker went to sleep and woke up again, per cycle.
     """
 
     acquires: list[float] = []
@@ -64,3 +65,4 @@ class Timings(msgspec.Struct):
     granted: list[list[float]] = []
     handoffs: list[float] = []
     errors: dict[str, int] = {}
+    wake_ups: float | None = None

@@ -12,7 +12,6 @@ from loadtests.harness.servers import Fault
 from loadtests.harness.spread import Spread
 
 from .measuring import Cell, Gap, Sample
-from .peers.redis import RedisInMemory
 
 OURS = "holdfast"
 
@@ -126,7 +125,7 @@ def acquire_p50_ms(sample: Sample) -> float | None:
 def ratios(found: Comparison) -> list[Ratio]:
     """Return the ratios for each kind of client of every other peer, or none if Holdfast was not measured.
 
-    Single-caller processes are left out. :func:`by_redis_py` compares those.
+    Single-caller processes are left out. :func:`by_peer` compares those.
     """
     cells = [cycles for cycles in found.cycles if not cycles.cell.alone]
     ours = [cycles for cycles in cells if cycles.peer == OURS]
@@ -134,9 +133,9 @@ def ratios(found: Comparison) -> list[Ratio]:
     return [_ratio(found, ours, peer, kind) for peer, kind in kinds] if ours else []
 
 
-def by_redis_py(found: Comparison, cycles: Cycles, figure: Callable[[Sample], float]) -> Spread | None:
-    """Divide a result of single-caller processes by the result of redis-py on in-memory Redis under the same load."""
-    theirs = [each for each in found.cycles if (each.peer, each.cell) == (RedisInMemory.name, cycles.cell)]
+def by_peer(found: Comparison, cycles: Cycles, peer: str, figure: Callable[[Sample], float]) -> Spread | None:
+    """Divide a result of single-caller processes by the result of ``peer`` under the same load, turn by turn."""
+    theirs = [each for each in found.cycles if (each.peer, each.cell) == (peer, cycles.cell)]
     return Spread.of(_divided(best_of([cycles], figure), best_of(theirs, figure)))
 
 

@@ -1,9 +1,14 @@
-"""Run a comparison. Each repetition starts, warms up, measures and stops every service in turn."""
+"""Run a comparison.
+
+Each repetition starts, warms up, measures and stops every service in turn. Single-caller processes are measured
+separately, in short turns for which all services stay up, so that the figures of one ratio are only seconds apart.
+"""
 
 from __future__ import annotations
 
 import sys
 from collections.abc import Iterator
+from contextlib import ExitStack
 from importlib.metadata import version
 from itertools import product
 from pathlib import Path
@@ -24,7 +29,8 @@ from .results import Comparison
 
 WORKERS_OF_A_PROCESS_MIN = 32
 APART = 64
-WORK_MS = 10.0
+SERVER_FAILURES = (PeerFailed, HoldfastError, OSError, psutil.Error)
+"""The errors that mean that a server exited or does not report its status. The other peers are still measured."""
 
 
 class Options(msgspec.Struct, frozen=True, kw_only=True):
@@ -33,6 +39,8 @@ class Options(msgspec.Struct, frozen=True, kw_only=True):
     Attributes:
         alone: The numbers of single-caller processes to measure.
         only_alone: Measure only the single-caller processes.
+        turns: The number of times that each load of single-caller processes is measured.
+        work_ms: The times for which single-caller processes sleep under each lock.
         seconds: The duration of each measurement. It follows ``warm_up_s`` seconds of the same load.
         warm_servers: Give each service the full warm-up that it needs after a start.
         hold_ms: The hold times for the hand-off test.
@@ -44,6 +52,8 @@ class Options(msgspec.Struct, frozen=True, kw_only=True):
     processes: tuple[int, ...] = (1, 2)
     alone: tuple[int, ...] = (1, 8, 64)
     only_alone: bool = False
+    turns: int = 5
+    work_ms: tuple[float, ...] = (0.0, 10.0)
     seconds: float = 4.0
     warm_up_s: float = 1.0
     warm_servers: bool = True
@@ -59,10 +69,6 @@ def cells_of(kind: Kind, options: Options) -> Iterator[Cell]:
     The C client always runs in one process. Other clients also run in several if each process gets enough workers.
     Clients that share a connection also run once with a connection for each caller.
     """
-    if kind.alone:
-        for once, work_ms, number in product((False, True), (0.0, WORK_MS), options.alone):
-            yield Cell(number, number, alone=True, once=once, work_ms=work_ms)
-        return
     for concurrency in options.concurrency:
         if concurrency > kind.workers_max:
             continue
@@ -73,6 +79,12 @@ def cells_of(kind: Kind, options: Options) -> Iterator[Cell]:
             yield Cell(concurrency, processes)
             if concurrency == APART and kind.shape is Shape.TASKS and kind.clients_max == 1:
                 yield Cell(concurrency, processes, apart=True)
+
+
+def single_caller_cells(options: Options) -> Iterator[Cell]:
+    """Yield the loads in which each caller has its own process."""
+    for once, work_ms, number in product((False, True), options.work_ms, options.alone):
+        yield Cell(number, number, alone=True, once=once, work_ms=work_ms)
 
 
 class Run:
@@ -97,46 +109,78 @@ class Run:
                 self._leave_out(f"{peer.title}, {kind.name}: {lacks}")
         return not missing
 
-    def repetition(self, number: int) -> None:
+    def steps(self) -> Iterator[None]:
+        """Run the comparison, and yield whenever a turn or a repetition is complete."""
+        if self._options.alone:
+            yield from self._turns()
+        for number in range(0 if self._options.only_alone else self._options.repetitions):
+            self._repetition(number)
+            yield
+
+    def _turns(self) -> Iterator[None]:
+        """Measure each load of single-caller processes with all clients in a row. Odd turns use the reverse order."""
+        options = self._options
+        with ExitStack() as running:
+            clients: list[tuple[Bench, Peer, Kind]] = []
+            for peer_type in self._present:
+                if kinds := [kind for kind in peer_type.kinds if kind.alone and not kind.missing()]:
+                    try:
+                        peer = running.enter_context(peer_type())
+                        bench = Bench(peer, None, options.warm_up_s)
+                        clients += [(bench, peer, kind) for kind in kinds if self._prepare(bench, peer, kind, kinds)]
+                    except SERVER_FAILURES as error:
+                        self._leave_out(f"{peer_type.title}, single callers: {error}")
+            for turn in range(options.turns):
+                for cell in single_caller_cells(options):
+                    for bench, peer, kind in clients if turn % 2 == 0 else reversed(clients):
+                        try:
+                            self._cycles(bench, peer, kind, cell, turn)
+                        except SERVER_FAILURES as error:
+                            self._leave_out(f"{peer.title}, {kind.name}, {cell}, turn {turn + 1}: {error}")
+                yield
+
+    def _repetition(self, number: int) -> None:
         """Measure every peer once. Odd repetitions use the reverse order, so that drift over time favours no peer."""
         for peer in self._present if number % 2 == 0 else reversed(self._present):
             try:
                 with peer() as serving:
                     self._measure(serving, number)
-            except (PeerFailed, HoldfastError, OSError, psutil.Error) as error:
-                # A server exited or does not report its status. Continue with the other peers.
+            except SERVER_FAILURES as error:
                 self._leave_out(f"{peer.title}, repetition {number + 1}: {error}")
 
     def _measure(self, peer: Peer, number: int) -> None:
-        options = self._options
-        self.found.servers[peer.name] = peer.version()
-        kinds = [kind for kind in self._kinds(type(peer)) if not kind.missing()]
-        bench = Bench(peer, self._rawload, options.warm_up_s)
-        warm_up_s = peer.warm_up_s / max(1, len(kinds)) if options.warm_servers else 0.0
+        kinds = [kind for kind in peer.kinds if not kind.alone and not kind.missing()]
+        bench = Bench(peer, self._rawload, self._options.warm_up_s)
         for kind in kinds:
-            if kind.library:
-                self.found.libraries[kind.library] = version(kind.library)
-            try:
-                bench.prove(kind)
-                bench.warm_up(kind, max(options.warm_up_s, warm_up_s))
-            except LoadFailed as error:
-                self._leave_out(f"{peer.title}, {kind.name}, repetition {number + 1}: {error}")
-                continue
-            self._cycles(bench, peer, kind, number)
-            self._hand_offs(bench, peer, kind, number)
-        if peer.fails_over and not peer.fails_over.missing() and not options.only_alone:
+            if self._prepare(bench, peer, kind, kinds):
+                for cell in cells_of(kind, self._options):
+                    self._cycles(bench, peer, kind, cell, number)
+                self._hand_offs(bench, peer, kind, number)
+        if peer.fails_over and not peer.fails_over.missing():
             self._fail_overs(bench, peer, peer.fails_over, number)
 
-    def _cycles(self, bench: Bench, peer: Peer, kind: Kind, number: int) -> None:
-        for cell in cells_of(kind, self._options):
-            self._print(f"{number + 1}/{self._options.repetitions} {peer.title}, {kind.name}: {cell}")
-            entry = self.found.cycles_of(peer.name, kind.name, cell)
-            entry.samples += [None] * (number - len(entry.samples))
-            try:
-                entry.samples.append(bench.cycles(kind, cell, self._options.seconds))
-            except LoadFailed as error:
-                entry.samples.append(None)
-                self._leave_out(f"{peer.title}, {kind.name}, {cell}, repetition {number + 1}: {error}")
+    def _prepare(self, bench: Bench, peer: Peer, kind: Kind, kinds: list[Kind]) -> bool:
+        """Check and warm up one of the ``kinds`` of client, and return whether it can be measured."""
+        self.found.servers[peer.name] = peer.version()
+        if kind.library:
+            self.found.libraries[kind.library] = version(kind.library)
+        warm_up_s = peer.warm_up_s / len(kinds) if self._options.warm_servers else 0.0
+        try:
+            bench.prove(kind)
+            bench.warm_up(kind, max(self._options.warm_up_s, warm_up_s))
+        except LoadFailed as error:
+            self._leave_out(f"{peer.title}, {kind.name}: {error}")
+            return False
+        return True
+
+    def _cycles(self, bench: Bench, peer: Peer, kind: Kind, cell: Cell, number: int) -> None:
+        self._print(f"{number + 1}: {peer.title}, {kind.name}: {cell}")
+        entry = self.found.cycles_of(peer.name, kind.name, cell)
+        entry.samples += [None] * (number + 1 - len(entry.samples))
+        try:
+            entry.samples[number] = bench.cycles(kind, cell, self._options.seconds)
+        except LoadFailed as error:
+            self._leave_out(f"{peer.title}, {kind.name}, {cell}, repetition {number + 1}: {error}")
 
     def _hand_offs(self, bench: Bench, peer: Peer, kind: Kind, number: int) -> None:
         for hold_ms in self._options.hold_ms if kind.waits else ():

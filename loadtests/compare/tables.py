@@ -12,7 +12,10 @@ from loadtests.harness.spread import Spread
 from loadtests.harness.tables import figure, integer_median, numbers, span, table_of
 
 from .measuring import Sample
-from .results import Comparison, Cycles, Ratio, acquire_p50_ms, by_redis_py, cpu_us, ratios, throughput
+from .peers.etcd import Etcd
+from .peers.redis import RedisInMemory
+from .peers.zookeeper import ZooKeeper
+from .results import OURS, Comparison, Cycles, Ratio, acquire_p50_ms, by_peer, cpu_us, ratios, throughput
 
 
 def show(found: Comparison, titles: Mapping[str, str], console: Console) -> None:
@@ -22,6 +25,7 @@ def show(found: Comparison, titles: Mapping[str, str], console: Console) -> None
         hand_off_table(found, titles),
     ]
     tables += [fail_over_table(found, titles), ratio_table(ratios(found), titles), alone_table(found, titles)]
+    tables.append(layout_table(found))
     for table in tables:
         if table.row_count:
             console.print(table)
@@ -56,7 +60,7 @@ def cycles_table(cells: Sequence[Cycles], titles: Mapping[str, str]) -> Table:
 
 
 def alone_table(found: Comparison, titles: Mapping[str, str]) -> Table:
-    title = "One process per caller; ratios to redis-py are medians over the repetitions"
+    title = "One process per caller; ratios to redis-py are medians over the turns"
     table = table_of(title, ["service", "client", "names"])
     numbers(table, ("work ms", "processes", "cycles/s", "min to max", "vs redis-py", "CPU µs", "vs redis-py"))
     numbers(table, ("servers' µs", "acquire p50 ms", "p99 ms", "other cores busy", "errors"))
@@ -70,14 +74,34 @@ def alone_table(found: Comparison, titles: Mapping[str, str]) -> Table:
             str(cycles.cell.processes),
             integer_median(cycles.spread(throughput)),
             span(cycles.spread(throughput)),
-            figure(by_redis_py(found, cycles, throughput), 2),
+            figure(by_peer(found, cycles, RedisInMemory.name, throughput), 2),
             integer_median(cycles.spread(cpu_us)),
-            figure(by_redis_py(found, cycles, cpu_us), 2),
+            figure(by_peer(found, cycles, RedisInMemory.name, cpu_us), 2),
             integer_median(cycles.spread(lambda sample: sample.servers_us)),
             figure(cycles.spread(acquire_p50_ms), 2),
             figure(cycles.spread(_acquire_p99_ms), 2),
             figure(cycles.spread(lambda sample: sample.foreign_cores), 2),
             _errors(cycles),
+        )
+    return table
+
+
+def layout_table(found: Comparison) -> Table:
+    """Return Holdfast's rate in each layout of single-caller processes, divided by the rates of the other services."""
+    title = "Holdfast with one process per caller and no work; medians over the turns (min to max)"
+    peers = {"redis-py": RedisInMemory.name, "etcd": Etcd.name, "kazoo": ZooKeeper.name}
+    table = table_of(title, ["client", "names"])
+    numbers(table, ["processes"], [f"vs {name}" for name in peers], ("wake-ups per cycle", "entries per cycle"))
+    cells = [cycles for cycles in found.cycles if cycles.peer == OURS and cycles.cell.alone and not cycles.cell.work_ms]
+    for cycles in sorted(cells, key=lambda each: (each.kind, each.cell.once, each.cell.processes)):
+        spreads = [by_peer(found, cycles, peer, throughput) for peer in peers.values()]
+        table.add_row(
+            cycles.kind.removesuffix(", a process each"),
+            "used once" if cycles.cell.once else "reused",
+            str(cycles.cell.processes),
+            *("" if spread is None else f"{figure(spread, 2)} ({span(spread, 2)})" for spread in spreads),
+            figure(cycles.spread(lambda sample: sample.wake_ups), 2),
+            figure(cycles.spread(lambda sample: sample.entries), 2),
         )
     return table
 

@@ -74,6 +74,9 @@ class CycleLog:
         self._acquires = array("d")
         self._cycles = array("d")
 
+    def __len__(self) -> int:
+        return len(self._cycles)
+
     def add(self, worker: int, started: float, acquired: float, ended: float) -> None:
         self._workers.append(worker)
         self._ended.append(ended)

@@ -26,7 +26,7 @@ from tests.support.redis_server import needs_redis
 COMPARE = [sys.executable, "-m", "loadtests.compare"]
 CHECKOUT = Path(__file__).parents[2]
 OPTIONS = "--peers holdfast redis --concurrency 4 --processes 1 --alone 2 --seconds 0.5 --warm-up 0.1 --cold"
-OPTIONS += " --repetitions 1 --hold-ms 5 --kills 0 --stops 0"
+OPTIONS += " --repetitions 1 --turns 1 --hold-ms 5 --kills 0 --stops 0"
 LIMIT_S = 100.0
 
 
@@ -52,15 +52,18 @@ def test_comparison_with_redis_completes_and_leaves_no_files_or_processes(tmp_pa
     assert found.libraries == {"redis": version("redis")}
     kinds = {("holdfast", "SDK"), ("redis", "lean C"), ("redis", "redis-py Lock")}
     kinds |= {("holdfast", "holdfast.sync, a process each"), ("redis", "redis-py Lock, a process each")}
-    kinds |= {("holdfast", "holdfast.sync through an agent, a process each")}
+    kinds |= {("holdfast", f"holdfast.sync {how}, a process each") for how in ("through an agent", "with lazy release")}
     assert {(cycles.peer, cycles.kind) for cycles in found.cycles} == kinds
     samples = [cycles.samples[0] for cycles in found.cycles]
     assert all(sample is not None and sample.cycles_per_s > 0 and sample.errors == {} for sample in samples)
     working = [cycles.samples[0] for cycles in found.cycles if cycles.cell.work_ms]
-    assert len(working) == 6
+    assert len(working) == 8
     assert all(sample and sample.cycle_ms and sample.cycle_ms.p50 >= 10 and sample.clients_us > 0 for sample in working)
     assert {each.peer for each in found.hand_offs if each.times_s[0]} == {"holdfast", "redis"}
+    direct = [cycles.samples[0] for cycles in found.cycles if cycles.kind == "holdfast.sync, a process each"]
+    assert all(sample and sample.wake_ups and sample.entries for sample in direct)
     assert "Redis in memory" in done.stdout
+    assert "wake-ups per cycle" in done.stdout
     assert list(temporary.iterdir()) == []
     assert processes_that_name(str(temporary)) == []
 

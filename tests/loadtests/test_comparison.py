@@ -16,7 +16,7 @@ from loadtests.compare.measuring import Cell, Gap, Sample, gap_of, shares
 from loadtests.compare.messages import Mode, Part
 from loadtests.compare.peers.base import Kind, Shape
 from loadtests.compare.results import Comparison, FailOvers, HandOffs, ratios
-from loadtests.compare.runner import Options, cells_of
+from loadtests.compare.runner import Options, cells_of, single_caller_cells
 from loadtests.compare.tables import show
 from loadtests.harness.servers import Fault
 from loadtests.harness.spread import Spread
@@ -131,8 +131,7 @@ def test_loads_respect_the_worker_limit_and_the_minimum_per_process() -> None:
 
 
 def test_processes_with_a_single_caller_are_compared_only_with_each_other(found: Comparison) -> None:
-    alone = Kind("blocking", "any", alone=True)
-    cells = list(cells_of(alone, Options(alone=(1, 8))))
+    cells = list(single_caller_cells(Options(alone=(1, 8))))
     assert set(cells) == {
         Cell(number, number, alone=True, once=once, work_ms=work_ms)
         for number in (1, 8)

@@ -13,11 +13,13 @@ ERRORS = (holdfast.HoldfastError,)
 
 
 class Sync:
-    def __init__(self, client: holdfast.sync.Client) -> None:
+    def __init__(self, client: holdfast.sync.Client, is_lazy: bool) -> None:
         self._client = client
+        self._is_lazy = is_lazy
 
     def acquire(self, name: str) -> holdfast.sync.Lock:
-        lock = self._client.lock(name, ttl=TTL_S)
+        client = self._client
+        lock = client.lock(name, ttl=TTL_S, release="lazy") if self._is_lazy else client.lock(name, ttl=TTL_S)
         lock.acquire()
         return lock
 
@@ -26,4 +28,4 @@ class Sync:
 
 
 def connect(target: Mapping[str, Any], workers: int) -> Sync:
-    return Sync(holdfast.sync.connect(target["url"], target["api_key"]))
+    return Sync(holdfast.sync.connect(target["url"], target["api_key"]), target["lazy"])

@@ -100,6 +100,10 @@ class Peer(ABC):
         """Return the process IDs of the running servers. Their child processes are measured with them."""
         return [server.pid for server in self.servers if server.running()]
 
+    def log_entries(self) -> int | None:
+        """Return the number of entries in the service's replicated logs, or None if it does not report them."""
+        return None
+
     def fail_leader(self, number: int, fault: Fault) -> None:
         """Kill or suspend a leader. ``number`` counts the failovers, and selects the leader if there are several."""
         raise NotImplementedError(f"{self.name} has no leader")

@@ -16,12 +16,13 @@ from .base import Fault, Kind, Peer, PeerFailed, Shape, Target
 SDK = Kind("SDK", "holdfast_sdk")
 ALONE = Kind("holdfast.sync, a process each", "holdfast_sync", shape=Shape.THREADS, waits=False, alone=True)
 BY_AGENT = replace(ALONE, name="holdfast.sync through an agent, a process each")
+LAZY = replace(ALONE, name="holdfast.sync with lazy release, a process each")
 
 
 class Holdfast(Peer):
     name = "holdfast"
     title = "Holdfast, 3 nodes, 2 groups"
-    kinds = (SDK, ALONE, BY_AGENT)
+    kinds = (SDK, ALONE, LAZY, BY_AGENT)
     fails_over = SDK
 
     def start(self) -> None:
@@ -37,7 +38,11 @@ class Holdfast(Peer):
 
     def target(self, kind: Kind) -> Target:
         url = self._agent_url if kind is BY_AGENT else self._cluster.url
-        return {"url": url, "api_key": self._cluster.api_key}
+        return {"url": url, "api_key": self._cluster.api_key, "lazy": kind is LAZY}
+
+    def log_entries(self) -> int:
+        replicas = [replica for node in self._cluster.status().nodes for replica in node.groups]
+        return sum(replica.commit for replica in replicas if replica.ready)
 
     def pids(self) -> list[int]:
         return [*self._cluster.pids.values(), *super().pids()]
