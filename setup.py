@@ -23,7 +23,10 @@ COMPILED = {
         core/batch core/claim core/confirmations core/watch _util/sampling protocol/names
     """,
     "shard/holdfast_shard": """
-        raft/host raft/links raft/log raft/member raft/replica raft/replication raft/segments
+        node/engine_loop node/listener node/peers node/service
+        raft/elections raft/host raft/journal raft/links raft/log raft/member raft/replica raft/replication
+        raft/segments
+        machine/base machine/lock_machine machine/meta
         machine/account machine/acquire machine/backlog machine/claims machine/client_table machine/dispatch
         machine/expiry machine/lease_table machine/leases machine/lock_table machine/name_index machine/release
         machine/responses machine/row_table machine/rows machine/sorted_keys machine/timers machine/tree
