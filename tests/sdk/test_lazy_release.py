@@ -28,7 +28,7 @@ kinds = pytest.mark.parametrize("make", KINDS.values(), ids=KINDS)
 
 async def is_freed(other):
     async with asyncio.timeout(20):
-        while (await other.get("a")).holders:  # noqa: ASYNC110 - polls the service
+        while (await other.get("a")).holders:
             await asyncio.sleep(0.002)
     return True
 
@@ -139,9 +139,9 @@ async def test_unknown_release_mode_is_rejected(client):
 
 
 def test_test_kit_frees_the_lock_although_its_clock_stands_still():
-    with SyncSimulation() as simulation:
-        cycle(simulation.connect().lock("a", **LAZY))
-        assert simulation.connect().try_lock("a")
+    with SyncSimulation():
+        cycle(holdfast.sync.connect().lock("a", **LAZY))
+        assert holdfast.sync.connect().try_lock("a")
 
 
 PROGRAM = """

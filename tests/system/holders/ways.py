@@ -146,6 +146,8 @@ WAYS = (
     _sdk("asyncio_agent", "asyncio through the agent", "lock", "asyncio", Trait.AGENT, is_fast=True),
     _sdk("threads", "threads", "lock", "polls", is_fast=True),
     _sdk("threads_listening", "threads", "lock", "listens", is_fast=True),
+    _sdk("asyncio_lazy", "asyncio", "lazy", "asyncio"),
+    _sdk("threads_lazy", "threads", "lazy", "both"),
     _sdk("threads_agent", "threads through the agent", "lock", "polls", _GRANTED | Trait.NOTICES_LATE),
     _sdk("threads_agent_listening", "threads through the agent", "lock", "listens", _GRANTED, is_fast=True),
     _sdk("threads_agent_reused", "threads through the agent", "reused", "both", _GRANTED, is_fast=True),
