@@ -24,6 +24,8 @@ if TYPE_CHECKING:
 
 UNREAD_S = (0.0, 0.0, 0.002, 0.02, 0.1)
 """The times for which a busy agent may leave a message without a response unread."""
+ATTEND_READ = 0.3
+"""The share of checks that read a waiting ATTEND. The others stand for an ATTEND that arrives just after the check."""
 
 
 class SimulatedSocket:
@@ -86,7 +88,8 @@ class SimulatedSocket:
 
     def read_losses(self):
         """Report the agent's end. Losses are processed as they arrive."""
-        self._read_attend()
+        if self._has_attend and self._machine.delays.random() < ATTEND_READ:
+            self._read_attend()
         if self._is_reset:
             raise ConnectionResetError(errno.ECONNRESET, "the agent closed the connection")
 
