@@ -40,7 +40,7 @@ def _stays_quiet(self: AgentHold, number: int, asked_ms: float, answer: bytes, w
 MUTANTS = (
     Mutant(
         "a quiet release that does not poll after its write", Promise.FREE,
-        patch(AgentPool, "post", _does_not_poll), (Simulation(), _RULES),
+        patch(AgentPool, "post", _does_not_poll), (_RULES,),
     ),
     Mutant(
         "a quiet release that ignores an ATTEND that was read earlier", Promise.FREE,

@@ -62,7 +62,7 @@ class AgentProcess(ProcessClient):
     @property
     def link(self) -> ThreadLink:
         agent = self._agent
-        if agent is not None and agent is self._link:  # noqa: SIM102 - every lock takes this path three times
+        if agent is self._link and agent is not None:  # noqa: SIM102 - every lock takes this path three times
             if not agent.is_broken if agent.has_routers else agent.core.owner == PROCESS[0]:
                 return agent
         if boottime_ms() >= self._return_ms:

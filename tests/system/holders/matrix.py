@@ -30,7 +30,7 @@ EXEMPTIONS = (
         "`holdfast lock` needs a key of its own, so the agent's key file does not concern it.",
     ),
     Exemption(
-        ("cut_off_with_idle_lock",),
+        ("cut_off_with_idle_lock", "try_after_quiet_release"),
         lambda way: not way.has(Trait.AGENT_GRANTS),
         "Only a lock that the agent holds for a process stays with the agent after its release.",
     ),

@@ -313,6 +313,20 @@ async def cut_off_broken_and_key_revoked(case: Case) -> None:
     await lose_while_cut_off(case, break_and_revoke)
 
 
+@scenario()
+async def try_after_quiet_release(case: Case) -> None:
+    """A try gets the lock as soon as its release has returned, whether or not a read has recalled it before."""
+    for is_recalled in (False, True):
+        holder = await case.hold()
+        holder.end_work()
+        if is_recalled:
+            await case.client.get(NAME)
+        await holder.ends_with("ok")
+        lock = await case.client.try_lock(NAME)
+        assert lock is not None, f"a try was refused after {holder.label} had released the lock"
+        await lock.release()
+
+
 @scenario(ttl_s=30)
 async def cut_off_with_idle_lock(case: Case) -> None:
     """The agent keeps a released lock and is cut off. After a break with ``now`` it must not grant that lock."""
