@@ -27,6 +27,8 @@ RETRY_S = 0.02
 _PAUSE_MS = 100
 """The Retry-After for batches that exceed the resend budget. It gives the budget of a busy group time to grow again."""
 
+_OPS: Final = int(Msg.OPS)
+_READ: Final = int(Msg.READ)
 _PAIR: Final = b"\x92"
 """The msgpack header of a :class:`~holdfast.protocol.messages.GroupRequestBody`, which is built from encoded parts."""
 _TRIPLE: Final = b"\x93"
@@ -52,7 +54,8 @@ class GroupDispatch:
         """The highest leader term seen so far."""
         self.level = 0
         """The group's level (the version of its state format), as last reported by its leader."""
-        self.send_queues = {int(Msg.OPS): SendQueue(group), int(Msg.READ): SendQueue(group)}
+        self._writes, self._reads = SendQueue(group), SendQueue(group)
+        self.send_queues = {_OPS: self._writes, _READ: self._reads}
         self.breaker = Breaker()
         self._budget = ResendBudget()
         self._in_flight: dict[int, InFlight] = {}
@@ -235,9 +238,11 @@ class GroupDispatch:
         if self._probing:
             self._probe(now)
             return
-        for kind, queue in self.send_queues.items():
-            while batches := queue.gather():
-                self._send(kind, batches, now)
+        # Only writes wait for each other, because reads need no log entry.
+        while not self._writes.is_collecting(now) and (batches := self._writes.gather()):
+            self._send(_OPS, batches, now)
+        while batches := self._reads.gather():
+            self._send(_READ, batches, now)
 
     def _probe(self, now: float) -> None:
         """Send a single batch to find out whether the node has become the leader again. The other batches wait."""

@@ -50,6 +50,9 @@ class Groups:
         self._due: dict[GroupDispatch, None] = {}
         """The groups to process after all messages of the current event loop iteration have been read."""
         self._expiry: asyncio.TimerHandle | None = None
+        self._busy: dict[GroupDispatch, None] = {}
+        """The groups that may have a batch without an outcome. The expiry timer visits only these."""
+        self._stalled: set[GroupDispatch] = set()
         self.has_stalled = False
         """Whether any lock group is stalled. The value may be ``EXPIRE_EVERY_S`` old."""
 
@@ -105,12 +108,13 @@ class Groups:
             self._deliver(group, Outcome(batch, None, no_such_group(group)))
             return
         dispatch.submit(batch, looked=looked)
+        self._busy[dispatch] = None
         if self._expiry is None:
             self._expiry = self._loop.call_later(EXPIRE_EVERY_S, self._expire)
         self._wake(dispatch)
 
     def drop_caller(self, caller: object) -> None:
-        for dispatch in self._dispatches.values():
+        for dispatch in self._busy:
             dispatch.drop_caller(caller)
 
     # From nodes.
@@ -125,6 +129,7 @@ class Groups:
             found = self._dispatches[group] = GroupDispatch(group)
             if group != META_GROUP:
                 self.of_locks[group] = found
+                self._note_stall(found)
         return found
 
     def heard(self, node: int, roles: list[GroupRole]) -> list[int]:
@@ -181,10 +186,14 @@ class Groups:
         """Schedule every group for processing at the end of the current event loop iteration."""
         for dispatch in self._dispatches.values():
             self._wake(dispatch)
-        self._find_stalled()
+            self._note_stall(dispatch)
 
-    def _find_stalled(self) -> None:
-        self.has_stalled = any(dispatch.is_stalled for dispatch in self.of_locks.values())
+    def _note_stall(self, dispatch: GroupDispatch) -> None:
+        if dispatch.is_stalled and dispatch.group != META_GROUP:
+            self._stalled.add(dispatch)
+        else:
+            self._stalled.discard(dispatch)
+        self.has_stalled = bool(self._stalled)
 
     def _wake(self, dispatch: GroupDispatch) -> None:
         if not self._due:
@@ -212,13 +221,15 @@ class Groups:
         """Fail the batches that are past their deadline. This runs on a timer while any group is busy."""
         self._expiry = None
         now = self._loop.time()
-        for dispatch in self._dispatches.values():
+        for dispatch in list(self._busy):
             if dispatch.busy:
                 if self._expiry is None:
                     self._expiry = self._loop.call_later(EXPIRE_EVERY_S, self._expire)
                 dispatch.expire(now)
                 self._wake(dispatch)
-        self._find_stalled()
+            else:
+                del self._busy[dispatch]
+            self._note_stall(dispatch)
 
     def settle(self, group: int) -> None:
         """Deliver a group's outcomes now instead of at the end of the event loop iteration."""

@@ -30,6 +30,12 @@ Queues exist to absorb bursts. Under sustained overload any queue fills up, and 
 MARGIN: Final = 2.0
 """The safety factor for wait estimates. A batch that completes after its deadline still costs the group work."""
 RETRY_MS_MIN: Final = 10
+SMALL: Final = 128
+"""With fewer operations than this queued and in flight, a further log entry costs more than all of its operations."""
+NEAR_S: Final = 0.0025
+"""The longest unloaded round trip for which small requests wait for each other. The clock counts milliseconds."""
+COLLECT_S_MAX: Final = 0.02
+"""The age from which a request in flight no longer holds back the next one, because it may be stuck."""
 
 
 class SendQueue:
@@ -99,6 +105,16 @@ class SendQueue:
         return max(wait_s - (time_left_s - self.limit.round_trip_s) / MARGIN, wait_s - WAIT_S_MAX)
 
     # Dequeueing.
+
+    def is_collecting(self, now: float) -> bool:
+        """Return whether the queued batches should wait for the response to the request in flight (ADR 8)."""
+        limit = self.limit
+        return (
+            self.requests_in_flight > 0
+            and limit.in_flight + self.operations < SMALL
+            and limit.unloaded_s <= NEAR_S
+            and now - limit.sent_at < COLLECT_S_MAX
+        )
 
     def gather(self, batches_max: int = BATCHES_PER_GROUP_REQUEST_MAX) -> list[PendingBatch]:
         """Remove and return the batches for the next group request. The list is empty if nothing can be sent now."""
@@ -392,6 +408,10 @@ class ConcurrencyLimit:
         """
         self.target_s = TARGET_S_MIN
         """The longest round trip time at which the limit still grows."""
+        self.unloaded_s = inf
+        """The shortest recent round trip time with few operations in flight."""
+        self.sent_at = -inf
+        """The time at which the latest request was sent."""
         self._base_s = inf
         """The shortest unloaded round trip time in the current window. ``_base_before_s`` holds the last such
         measurement from an earlier window."""
@@ -415,6 +435,7 @@ class ConcurrencyLimit:
 
     def sent(self, operations: int, now: float) -> Sample:
         self.in_flight += operations
+        self.sent_at = now
         return Sample(now, operations, self.in_flight)
 
     def failed(self, sample: Sample) -> None:
@@ -456,7 +477,7 @@ class ConcurrencyLimit:
         if sample.in_flight <= LITTLE or alone:
             self._base_s = min(self._base_s, took_s)
             self._probing_since = inf
-        base_s = min(self._base_s, self._base_before_s)
+        base_s = self.unloaded_s = min(self._base_s, self._base_before_s)
         self.target_s = TARGET_S_MIN if base_s == inf else max(TARGET_S_MIN, TARGET_BASES * base_s)
 
     def _lower(self, factor: float, now: float) -> None:

@@ -13,11 +13,14 @@ from holdfast.protocol.limits import BATCHES_PER_GROUP_REQUEST_MAX, GROUP_REQUES
 from holdfast.protocol.messages import GroupRole, Msg, Refusal, decode_group_request_body
 from holdfast_router.dispatch.group import FLOOR, PROBE_S_MIN, PUT_OFF_ROWS, SILENT_S, GroupDispatch
 from holdfast_router.dispatch.queues import (
+    COLLECT_S_MAX,
     LIMIT_MAX,
     LIMIT_MIN,
     MARGIN,
+    NEAR_S,
     QUEUE_BYTES_MAX,
     REQUESTS_IN_FLIGHT_MAX,
+    SMALL,
     WAIT_S_MAX,
 )
 from holdfast_router.dispatch.records import GroupRequest, PendingBatch
@@ -84,8 +87,8 @@ def test_batches_arriving_while_window_is_full_are_sent_together() -> None:
         dispatch.submit(batch(request))
         group_requests += sent(dispatch)
     assert len(group_requests) == REQUESTS_IN_FLIGHT_MAX
-    answer(dispatch, group_requests[0])
-    (gathered,) = sent(dispatch)
+    answer(dispatch, group_requests[0], 2 * NEAR_S)
+    (gathered,) = sent(dispatch, 2 * NEAR_S)
     assert count_of(gathered) == 20
 
 
@@ -407,8 +410,8 @@ def test_tenants_take_turns_regardless_of_backlog() -> None:
     for request in range(100):
         dispatch.submit(batch(request, tenant=1))
     dispatch.submit(batch(100, tenant=2))
-    answer(dispatch, group_requests[0])
-    (group_request,) = sent(dispatch)
+    answer(dispatch, group_requests[0], 2 * NEAR_S)
+    (group_request,) = sent(dispatch, 2 * NEAR_S)
     assert requests_of(group_request, dispatch).index(100) <= 1
 
 
@@ -670,3 +673,37 @@ def test_scanned_rows_are_charged_even_after_caller_disconnects() -> None:
     dispatch.drop_caller("sdk")
     dispatch.answered(group_request.request, encode([msgspec.Raw(listing)] * 3), 2.0)
     assert dispatch.looked == {1: 4096 + PUT_OFF_ROWS, 2: 4096 + PUT_OFF_ROWS}
+
+
+def with_request_in_flight(round_trip_s: float, operations: int = 1, kind: int = int(Msg.OPS)):
+    """Return a group with a measured round trip, and a request that it was sent at time 1."""
+    dispatch = led()
+    dispatch.submit(batch(kind=kind))
+    answer(dispatch, *sent(dispatch), now=round_trip_s)
+    dispatch.submit(batch(kind=kind, operations=operations))
+    (request,) = sent(dispatch, 1.0)
+    return dispatch, request
+
+
+def test_small_writes_to_near_group_wait_for_response_and_share_one_request() -> None:
+    dispatch, first = with_request_in_flight(0.001)
+    for request in range(5):
+        dispatch.submit(batch(request))
+        assert sent(dispatch, 1.001) == []
+    answer(dispatch, first, 1.002)
+    assert [count_of(request) for request in sent(dispatch, 1.002)] == [5]
+
+
+@pytest.mark.parametrize(
+    ("round_trip_s", "operations", "kind", "later_s"),
+    [
+        pytest.param(2 * NEAR_S, 1, Msg.OPS, 0.0, id="distant group"),
+        pytest.param(0.001, SMALL, Msg.OPS, 0.0, id="large request"),
+        pytest.param(0.001, 1, Msg.READ, 0.0, id="read"),
+        pytest.param(0.001, 1, Msg.OPS, 1.5 * COLLECT_S_MAX, id="stuck request"),
+    ],
+)
+def test_batch_is_sent_at_once_where_waiting_would_not_pay(round_trip_s, operations, kind, later_s) -> None:
+    dispatch, _ = with_request_in_flight(round_trip_s, operations, kind)
+    dispatch.submit(batch(kind=kind))
+    assert len(sent(dispatch, 1.0 + later_s)) == 1
