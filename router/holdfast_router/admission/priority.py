@@ -167,7 +167,7 @@ class _Budget:
             return -inf
         excess = paid = 0.0
         if (sender := self._senders.get(request.sender)) is not None:
-            excess, paid = max(sender.clean_at - now, 0.0) * self._forgiven_per_s, sender.paid
+            excess, paid = max(sender.clean_at - now, 0.0) * self._forgiven_per_s, float(sender.paid)
         if request.only_repeats and (excess or paid):
             return request.cost
         # Requests in flight count half, because a well-behaved sender may have renewals of all its leases in flight to
