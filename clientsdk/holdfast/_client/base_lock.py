@@ -13,7 +13,7 @@ import weakref
 from collections.abc import Awaitable, Callable
 from functools import partial
 from math import inf
-from typing import TYPE_CHECKING, Any, ClassVar, Final, Protocol, Self, TypeVar
+from typing import TYPE_CHECKING, Any, ClassVar, Final, Literal, Protocol, Self, TypeVar
 
 import msgspec
 
@@ -285,6 +285,15 @@ class BaseLock(Shared[Taker]):
     def loss(self) -> Reason:
         """The reason why the lock was lost, or ``Reason.NONE`` if it was not lost or has been acquired again."""
         return self._mine()._hold.reason
+
+    @property
+    def held_by(self) -> Literal["client", "agent"]:
+        """The party that keeps the lease of the latest grant.
+
+        If this process is killed, an ``"agent"`` releases a renewed lock after its lock delay. A lock that the
+        ``"client"`` holds stays held until its lease expires.
+        """
+        return "client" if isinstance(self._mine()._hold, Hold) else "agent"
 
     def _not_held(self) -> LockLost | NotHeld:
         """Return the error that explains why this object does not hold the lock."""

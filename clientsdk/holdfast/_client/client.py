@@ -4,16 +4,17 @@ from __future__ import annotations
 
 import socket
 import ssl
-from collections.abc import AsyncIterator, Callable, Generator, Iterable
+from collections.abc import AsyncIterator, Callable, Generator, Iterable, Sequence
 from contextlib import nullcontext
 from dataclasses import replace
 from datetime import tzinfo
 from functools import partial
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, NoReturn, Self, TypeVar, cast
+from typing import TYPE_CHECKING, Any, Literal, NoReturn, Self, TypeVar, cast
 
 import msgspec
 
+from holdfast._client import agent_lock
 from holdfast._client.factories import new_claim, new_lock, new_lock_set, new_once, new_semaphore, new_steal
 from holdfast._client.info import LockInfo, SessionInfo, lock_info, session_info
 from holdfast._client.lock import Lock, Semaphore
@@ -27,11 +28,12 @@ from holdfast._client.recipes.once import Once
 from holdfast._client.reprs import client_repr
 from holdfast._client.session import Session
 from holdfast._client.watch import Watching
+from holdfast._transport.agent_tasks import LinkWithAgent
 from holdfast._transport.aio import Link
 from holdfast._transport.base import Connector
 from holdfast._transport.origins import Origin, Way
 from holdfast._transport.reporting import add_reporter, check_telemetry
-from holdfast._transport.url import service_of, warn_of_unknown_variables
+from holdfast._transport.url import is_held_by_agent, service_of, warn_of_unknown_variables
 from holdfast._util.arguments import (
     Release,
     Seconds,
@@ -44,6 +46,7 @@ from holdfast._util.arguments import (
     whole_of,
 )
 from holdfast._util.wait_for_release import until_let_go
+from holdfast.core.backend import BackendHold
 from holdfast.core.lease import GroupClient
 from holdfast.core.lock import Hold
 from holdfast.core.refusals import refusal
@@ -74,6 +77,8 @@ class Client:
     def __init__(self, link: Connector) -> None:
         self._link = link
         self._core = link.core
+        self._lock_class = agent_lock.Lock if isinstance(link, LinkWithAgent) else Lock
+        self._semaphore_class = agent_lock.Semaphore if isinstance(link, LinkWithAgent) else Semaphore
         self._negative_cache = NegativeCache(link.core)
         self._claimed = claims.History()
         self._terms: Terms = {}
@@ -170,7 +175,19 @@ class Client:
                 tree=tree, release=release,
             )  # fmt: skip
         return new_lock(
-            Lock, self._link, name, ttl, wait, shared, metadata, lock_delay, None, reentrant, renew, tree, release
+            self._lock_class,
+            self._link,
+            name,
+            ttl,
+            wait,
+            shared,
+            metadata,
+            lock_delay,
+            None,
+            reentrant,
+            renew,
+            tree,
+            release,
         )
 
     async def try_lock(
@@ -264,7 +281,18 @@ class Client:
                 name, capacity, permits, wait=wait, metadata=metadata, lock_delay=lock_delay, release=release
             )
         return new_semaphore(
-            Semaphore, self._link, name, capacity, permits, ttl, wait, metadata, lock_delay, None, renew, release
+            self._semaphore_class,
+            self._link,
+            name,
+            capacity,
+            permits,
+            ttl,
+            wait,
+            metadata,
+            lock_delay,
+            None,
+            renew,
+            release,
         )
 
     def session(self, *, ttl: Seconds = 30.0, metadata: bytes | str = b"") -> Session:
@@ -324,7 +352,9 @@ class Client:
             Unavailable: If the service did not respond within the client's ``timeout``.
         """
         core = session.core if session is not None else None
-        lock = await new_steal(Lock, self._link, name, ttl, wait, metadata, core, reason, now, renew).acquire()
+        lock = await new_steal(
+            self._lock_class, self._link, name, ttl, wait, metadata, core, reason, now, renew
+        ).acquire()
         lock.handed_out = True
         return lock
 
@@ -347,7 +377,9 @@ class Client:
         await self._ready()
         found = parse_lock_id(lock_id, self._core.tenant, self._core.signing_key)
         self._core.check_open()
-        mine = Hold.valid_in(self._core, found.name, found.token)
+        mine: Sequence[BackendHold] = Hold.valid_in(self._core, found.name, found.token)
+        if isinstance(self._link, LinkWithAgent):
+            mine = mine or self._link.agent.valid_holds(found.name, found.token)
         if mine:
             waiters = [self._link.waiter() for _ in mine]
             for hold, waiter in zip(mine, waiters, strict=True):
@@ -901,6 +933,7 @@ def connect(
     tls: ssl.SSLContext | None = None,
     lazy: bool = False,
     telemetry: Telemetry | bool = True,
+    held_by: Literal["client", "agent"] | None = None,
 ) -> Connecting:
     """Connect to the lock service with asyncio.
 
@@ -920,6 +953,9 @@ def connect(
             down. Later calls then raise the connection errors.
         telemetry: Whether to report spans and metrics to the global OpenTelemetry providers, if the program has set
             them. Pass a :class:`holdfast.otel.Telemetry` to use other providers.
+        held_by: With ``"agent"``, the agent in the URL holds the client's ordinary locks. It grants reused names
+            locally, and releases the locks at once if the process is killed. Without an agent in the URL, this has no
+            effect. The default is ``HOLDFAST_HELD_BY``, or else ``"client"``.
 
     Returns:
         An awaitable and asynchronous context manager that gives the :class:`Client`.
@@ -931,8 +967,9 @@ def connect(
         Forbidden: If the tenant is suspended.
     """
     check_telemetry(telemetry)
+    wants_agent = is_held_by_agent(held_by)
     origin = Origin(partial(way_to_service, url, api_key, timeout, tls), timeout_s_of(timeout), telemetry)
-    link = Link(*origin.way)
+    link = LinkWithAgent(*origin.way) if wants_agent and origin.way[0].agent else Link(*origin.way)
     add_reporter(link, telemetry)
     connecting = Connecting(link, lazy=lazy)
     origin.register(connecting._client, link)

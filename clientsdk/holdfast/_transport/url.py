@@ -25,6 +25,7 @@ SOCKET_PATH_BYTES_MAX: Final = 107
 """Linux's limit for the path of a Unix socket."""
 KEY: Final = "HOLDFAST_API_KEY"
 KEY_FILE: Final = "HOLDFAST_API_KEY_FILE"
+HELD_BY: Final = "HOLDFAST_HELD_BY"
 KEY_FILE_BYTES_MAX: Final = 4096
 """The maximum number of bytes read from a key file. A key has about 60 characters."""
 VARIABLES: Final = frozenset(
@@ -32,7 +33,7 @@ VARIABLES: Final = frozenset(
         *("HOLDFAST_URL", KEY, KEY_FILE, "HOLDFAST_CA", "HOLDFAST_OPERATOR_KEY", "HOLDFAST_HTTP_URL", "HOLDFAST_GRPC"),
         *("HOLDFAST_LOCK_NAME", "HOLDFAST_LOCK_TOKEN", "HOLDFAST_LOCK_ID", "HOLDFAST_LOCK_WINDOW"),
         *("HOLDFAST_REDIS_URL", "HOLDFAST_META_SILENCE_S", "HOLDFAST_AGENT_PASSED", "HOLDFAST_PURE_PYTHON"),
-        "HOLDFAST_REPLAY_AS_PYTHON",
+        *("HOLDFAST_REPLAY_AS_PYTHON", HELD_BY),
     }
 )
 """The environment variables that any part of Holdfast reads or sets."""
@@ -137,6 +138,14 @@ def _agent(rest: str, url: str) -> Address:
     if address.agent:
         raise InvalidArgument(f"{quoted(url)} names two agents, but a client can use only one")
     return Address(address.hosts, address.tls, path)
+
+
+def is_held_by_agent(held_by: object) -> bool:
+    """Interpret the ``held_by`` argument of ``connect``, or ``HOLDFAST_HELD_BY`` if it is None."""
+    source, value = ("held_by", held_by) if held_by is not None else (HELD_BY, variable(HELD_BY) or "client")
+    if value not in ("client", "agent"):
+        raise InvalidArgument(f"{source} must be 'client' or 'agent', got {quoted(str(value))}")
+    return value == "agent"
 
 
 def warn_of_unknown_variables() -> None:

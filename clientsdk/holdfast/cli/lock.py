@@ -125,7 +125,8 @@ async def hold(
     Raises :class:`Stop` if the lock was not acquired in time (NOT_HAD), or was lost while the command ran (LOST).
     """
     found = credentials.find()
-    async with holdfast.connect(found.url, found.api_key) as client:
+    # An agent would release the lock as soon as this process is killed, although the command may still be running.
+    async with holdfast.connect(found.url, found.api_key, held_by="client") as client:
         signals: list[int] = []
         explaining = asyncio.create_task(_explain_wait(client, name))
         try:

@@ -1,0 +1,85 @@
+"""The locks of an asyncio client with ``held_by="agent"``. Each acquire chooses between the agent and the client."""
+
+from __future__ import annotations
+
+from collections.abc import Coroutine
+from typing import Any
+
+from holdfast._client import lock
+from holdfast._client.base_lock import BaseLock, without_steal
+from holdfast._transport.agent_tasks import AgentTasks, LinkWithAgent, TaskHold
+from holdfast._util.clock import boottime_ms
+from holdfast.core.lock import IDLE, RELEASING, Hold
+from holdfast.errors import HoldfastError, Unavailable
+from holdfast.protocol.frames import Mode
+from holdfast.protocol.limits import WAIT_MS_MAX
+
+
+class Lock(lock.Lock):
+    """A :class:`holdfast.Lock` that the agent holds, unless it is a lock that the agent only forwards."""
+
+    __slots__ = ()
+
+    def take(self, wait_ms: int | None = None) -> Coroutine[Any, Any, None]:
+        """Choose the back end, and return the step that acquires the lock there.
+
+        :meta private:
+        """
+        hold, link = self._hold, self._link
+        if hold.state is not IDLE:
+            hold.check_clock()
+            self.let_go()
+            if hold.state not in (IDLE, RELEASING):
+                return BaseLock.take(self, wait_ms)  # This raises AlreadyHeld.
+        if (
+            isinstance(link, LinkWithAgent)
+            and hold.renews
+            and hold.session is None
+            and (hold.options is None or hold.options.mode < Mode.TREE)
+            and link.agent.takes_acquire()
+        ):
+            self._move_to(link.agent)
+            if link.agent.has_routers:
+                return self._take_or_fall_back(link.agent, wait_ms)
+        elif type(hold) is TaskHold:
+            self._move_to(None)
+        return BaseLock.take(self, wait_ms)
+
+    def _move_to(self, agent: AgentTasks | None) -> None:
+        """Provide an idle hold in the agent, or in the client itself."""
+        old = self._hold
+        if agent is not None and old.core is agent.core and old.state is IDLE:
+            return
+        options = old.options if old.state is IDLE else without_steal(old.options)
+        if agent is None:
+            self._hold = Hold(self._link.core, old.name, old.ttl_ms, old.wait_ms, options, None, True)
+        else:
+            self._hold = TaskHold(agent.core, old.name, old.ttl_ms, old.wait_ms, options, None, True)
+
+    async def _take_or_fall_back(self, agent: AgentTasks, wait_ms: int | None) -> None:
+        """Acquire through the agent. If it exits meanwhile, wait for the rest of the time through a router."""
+        began_ms = boottime_ms()
+        try:
+            await BaseLock.take(self, wait_ms)
+            return
+        except Unavailable as error:
+            options = self._hold.options
+            if agent.is_there() or (options is not None and options.steal):  # a second steal could hit another holder
+                raise
+            is_definite = error.definite
+        left_ms = self._hold.wait_ms
+        if 0 < left_ms < WAIT_MS_MAX:
+            left_ms = max(int(began_ms + left_ms - boottime_ms()), 1)
+        self._move_to(None)
+        try:
+            await BaseLock.take(self, left_ms)
+        except HoldfastError as error:
+            if not is_definite:
+                error.definite = False
+            raise
+
+
+class Semaphore(Lock, lock.Semaphore):
+    """A :class:`holdfast.Semaphore` that the agent holds."""
+
+    __slots__ = ()
