@@ -90,7 +90,7 @@ def test_confirmation_reveals_a_lost_recall(machine):
 
 
 def test_confirmation_after_a_gap_does_not_count_for_a_lock_that_was_broken_meanwhile(machine):
-    names = keep_idle(machine, 2)
+    names = keep_idle(machine, 3)
     wire = machine.process()
     token = held(wire, names[0], ttl_ms=TTL_MS).token
     machine.pass_time(3_000)

@@ -46,7 +46,6 @@ def test_disconnected_agent_stops_granting_a_lock_that_was_stolen_or_broken_imme
     _check(plan, "delegated hold taken at once", "granted after a hold was taken at once")
 
 
-@pytest.mark.long
 def test_disconnected_agent_stops_granting_locks_that_were_confirmed_together() -> None:
     """Each name returns after more than 2 s, so only the group's confirmations keep it with the agent."""
     turn = [Step("hold", name, ttl=30.0, wait=0.2, hold=0.02, think=0.4, number=1) for name in "abcdef"]

@@ -52,7 +52,7 @@ class ProcessConnection:
         """Whether a read outside the transport has consumed the error that shows that the process left data unread."""
         self.stream = Connection(
             self._message, self._closed, body_bytes_max=REQUEST_BYTES_MAX, unsent_bytes_max=UNSENT_BYTES_MAX,
-            on_flow=lambda stream: self.update_flow_control(), patient=False,
+            on_flow=lambda stream: self.update_flow_control(), patient=False, prompt=True,
         )  # fmt: skip
 
     def send(self, kind: int, group: int, request: int, body: bytes) -> None:

@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable, Hashable, Sequence
 from itertools import chain
 from math import inf
+from operator import attrgetter
 from typing import Any, Final
 
 import msgspec
@@ -74,7 +75,7 @@ CLAIM_WAIT_MS: Final = 250.0
 SWEEP_MS: Final = 1_000.0
 """The interval at which :meth:`Agent.sweep` must be called."""
 
-_DONE = int(AgentMsg.DONE)
+_DONE: Final = int(AgentMsg.DONE)
 _QUIET_RELEASE: Final = int(AgentMsg.QUIET_RELEASE)
 _PING: Final = int(Msg.PING)
 
@@ -364,7 +365,7 @@ class Process(Holder):
         if asked.id in self.asked:
             raise InvalidArgument(f"id {asked.id} is in use: each ACQUIRE of a process needs a unique id")
         if len(self.asked) >= REQUESTS_MAX:
-            pending = (lock.name for lock in self.asked.values())
+            pending = map(attrgetter("name"), self.asked.values())  # mypyc would evaluate a generator at once.
             if not self._asked_by_group.admit(self.upstream.core, asked.name, pending, REQUESTS_MAX):
                 text = f"too many pending acquires for this process in one group (limit: {REQUESTS_MAX})"
                 raise Overloaded(text, 1000)

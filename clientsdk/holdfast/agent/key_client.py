@@ -23,9 +23,9 @@ from .pending import PendingByGroup
 from .saved import SavedKey, SavedRelease
 from .tracing import OpenSpan
 
-_HELD = int(AgentMsg.HELD)
-_DONE = int(AgentMsg.DONE)
-_REFUSED = int(Msg.REFUSED)
+_HELD: Final = int(AgentMsg.HELD)
+_DONE: Final = int(AgentMsg.DONE)
+_REFUSED: Final = int(Msg.REFUSED)
 
 
 class Outlet(Protocol):

@@ -16,6 +16,7 @@ from collections.abc import Callable, Iterable, Iterator
 from typing import Final, TypeVar, cast
 from weakref import WeakKeyDictionary, ref
 
+from holdfast.protocol._compiling import WeaklyReferable, mypyc_attr
 from holdfast.protocol.errors import BadMessage, TooLarge
 from holdfast.protocol.frames import UNREADABLE, encode
 from holdfast.protocol.limits import (
@@ -161,15 +162,13 @@ def notice_silence(transport: asyncio.BaseTransport, unacknowledged_ms: int = UN
                 stream.setsockopt(socket.IPPROTO_TCP, option, value)
 
 
-class TurnEnd:
+class TurnEnd(WeaklyReferable):
     """Runs deferred work at the end of an event loop turn, and then flushes the connections.
 
     A single callback does all of it. With separate callbacks, the loop would poll for I/O between them, which costs a
     system call each and delays all messages. An exception is reported to the loop and does not stop the remaining work.
     :func:`turn_end` returns the instance for the running loop.
     """
-
-    __slots__ = ("__weakref__", "_loop", "_work", "flushes", "is_scheduled")
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self._loop = loop
@@ -234,6 +233,7 @@ def turn_end() -> TurnEnd:
     return found
 
 
+@mypyc_attr(allow_interpreted_subclasses=True)
 class Connection(asyncio.Protocol):
     """One connection. Messages that are sent in one turn of the event loop are written with one system call.
 
@@ -248,6 +248,8 @@ class Connection(asyncio.Protocol):
         on_flow: Called whenever ``paused`` changes. ``paused`` is true while the peer is reading too slowly.
         patient: If false, abort when the peer reads nothing for ``STALLED_S`` or does not finish a message within
             ``UNFINISHED_S``.
+        prompt: If true, write the messages that are sent while a read is being handled right after that read. This
+            saves a turn of the event loop if most requests get their response at once.
     """
 
     def __init__(
@@ -260,6 +262,7 @@ class Connection(asyncio.Protocol):
         unsent_bytes_max: int = 4 * MESSAGE_BYTES_MAX,
         on_flow: Callable[[Connection], None] | None = None,
         patient: bool = True,
+        prompt: bool = False,
     ) -> None:
         self._on_message = on_message
         self._on_closed = on_closed
@@ -268,6 +271,9 @@ class Connection(asyncio.Protocol):
         self._unsent_bytes_max = unsent_bytes_max
         self._on_flow = on_flow
         self._patient = patient
+        self._prompt = prompt
+        self._is_flush_coming = False
+        """Whether a read is being handled that ends with a flush."""
         self._written = self._taken = 0
         """The number of bytes passed to the transport, and the number that it had sent at the last check for a stalled
         peer."""
@@ -332,6 +338,15 @@ class Connection(asyncio.Protocol):
         notice_silence(self.transport)
 
     def data_received(self, data: bytes) -> None:
+        self._is_flush_coming = self._prompt
+        try:
+            self._dispatch(data)
+        finally:
+            if self._is_flush_coming:
+                self._is_flush_coming = False
+                self.flush()
+
+    def _dispatch(self, data: bytes) -> None:
         self._heard = True
         on_message, receivers, splitter = self._on_message, self.receivers, self._splitter
         messages: Iterable[tuple[int, int, int, bytes | None]] = ()
@@ -425,7 +440,7 @@ class Connection(asyncio.Protocol):
         if self._closing:
             return
         outbox = self._outbox
-        if not outbox:
+        if not outbox and not self._is_flush_coming:
             end = self._turn_end
             end.flushes.append(self.flush)
             if not end.is_scheduled:
