@@ -2,7 +2,9 @@
 
 One thread at a time uses the core, for a few microseconds; this is called a *turn*. One thread, the *listener*, reads
 the socket on behalf of all waiting threads. A single calling thread does both, so no other thread is woken. Between
-calls the listener is the *keeper*, a background thread that starts when the first lock is held and renews the leases.
+calls the socket is read by the *keeper*, a background thread that starts when the first lock is held and renews the
+leases. Each turn ends by deciding whether the socket wakes the keeper. Without epoll that is not possible, so the
+keeper looks at short intervals whether the program still makes calls, and becomes the listener if it does not.
 
 A turn must not be interrupted. The main thread blocks signals during its turns. That works only if no other thread of
 the program can receive them, so if there are such threads, the keeper runs the main thread's turns.
@@ -13,24 +15,21 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
-import select
 import threading
 from collections import deque
-from collections.abc import Callable, Coroutine, Generator, Iterable
-from contextvars import copy_context
+from collections.abc import Callable, Coroutine, Iterable
 from functools import partial
-from math import ceil, inf
+from math import inf
 from random import Random
-from socket import socketpair
 from threading import get_ident
-from typing import Any, Final, Generic, TypeVar
-
-import msgspec
+from typing import Any, Final, TypeVar
 
 from holdfast._transport.base import Connector, log
+from holdfast._transport.blocking_call import BlockingCall, Waiter, ring
 from holdfast._transport.blocking_connection import BlockingConnection
 from holdfast._transport.dns import addresses_within
 from holdfast._transport.release_timer import ReleaseTimer
+from holdfast._transport.standby import Alarm, Standby, open_standby
 from holdfast._transport.threads import (
     Teller,
     as_any_thread,
@@ -48,137 +47,15 @@ from holdfast.protocol.messages import Msg, Welcome
 from holdfast.protocol.tls import ClientTls
 
 LOOK_S: Final = 0.02
-"""How long the program must make no calls before the keeper thread takes over reading the socket."""
+"""How long the program must make no calls before the keeper thread takes over reading, if there is no epoll."""
 DOZE_S: Final = 1.0
 """The longest time that the listener thread or the keeper thread sleeps."""
 OVERDUE_MS: Final = 50.0
 """How overdue a timer must be before the keeper thread assumes that the listener thread is stuck, and takes over."""
 RETRY_MS: Final = 100.0
 """The pause before retrying when the system could not start a thread."""
-ALARMS_MAX: Final = 4096
-"""The maximum number of wake-up bytes read at once."""
 
 T = TypeVar("T")
-
-
-class Waiter:
-    """The future that a call awaits. The call resumes in the same turn in which the waiter completes."""
-
-    __slots__ = ("_calls", "_error", "_is_done", "_ready", "_result")
-
-    def __init__(self, ready: deque[BlockingCall[Any]]) -> None:
-        self._ready = ready
-        self._calls: list[BlockingCall[Any]] = []
-        self._is_done = False
-        self._result: Any = None
-        self._error: BaseException | None = None
-
-    def done(self) -> bool:
-        return self._is_done
-
-    def set_result(self, result: Any, /) -> None:
-        self._result = result
-        self._end()
-
-    def set_exception(self, exception: BaseException, /) -> None:
-        self._error = exception
-        self._end()
-
-    def _end(self) -> None:
-        self._is_done = True
-        for call in self._calls:
-            if call.awaits is self:
-                self._ready.append(call)
-
-    def __await__(self) -> Generator[Waiter, None, Any]:
-        while not self._is_done:
-            yield self
-        if self._error is not None:
-            raise self._error
-        return self._result
-
-    def resume_when_done(self, call: BlockingCall[Any]) -> None:
-        self._calls.append(call)
-
-
-class BlockingCall(Generic[T]):
-    """A coroutine that runs during the turns of any thread, while the calling thread waits for its result."""
-
-    __slots__ = ("_bell", "_context", "_error", "_on_end", "_result", "_work", "awaits", "is_over")
-
-    def __init__(self, work: Coroutine[Any, Any, T], on_end: Callable[[], None] | None = None) -> None:
-        self._work = work
-        self._context = copy_context()
-        """The caller's context, including its current span. It is needed because another thread may run the turn."""
-        self._on_end = on_end
-        self._bell: threading.Lock | None = None
-        self._result: T
-        self._error: BaseException | None = None
-        self.awaits: Waiter | None = None
-        self.is_over = False
-
-    def go_on(self, error: BaseException | None = None) -> None:
-        """Run the coroutine until it waits again.
-
-        An exception is stored for the caller. This method raises only if the current thread is interrupted.
-        """
-        if self.is_over:
-            return
-        try:
-            waiter = self._context.run(self._work.send, None) if error is None else self._work.throw(error)
-        except StopIteration as end:
-            self._result = end.value
-        except BaseException as failure:  # noqa: BLE001 - result() raises it in the calling thread
-            self._error = failure
-        else:
-            self.awaits = waiter
-            waiter.resume_when_done(self)
-            return
-        self.is_over = True
-        self.ring()
-        if self._on_end is not None:
-            self._on_end()
-        if self._error is not None and not _is_own(self._error):
-            raise self._error
-
-    def cancel(self) -> None:
-        self.go_on(asyncio.CancelledError())
-
-    def expect_ring(self) -> None:
-        """Prepare for :meth:`sleep`, which returns after the next :meth:`ring`."""
-        if self._bell is None:
-            self._bell = threading.Lock()
-            self._bell.acquire()
-
-    def sleep(self) -> None:
-        assert self._bell is not None
-        self._bell.acquire()
-
-    def ring(self) -> None:
-        if self._bell is not None:
-            ring(self._bell)
-
-    def result(self) -> T:
-        if isinstance(self._error, asyncio.CancelledError):
-            raise ClientClosed("the client was closed")
-        if self._error is not None:
-            raise self._error
-        return self._result
-
-
-def _is_own(error: BaseException) -> bool:
-    """Return whether the error could come from the call itself, as opposed to being an interruption.
-
-    An interruption is an exception that another library raises in the thread, or one that ends the program.
-    """
-    if isinstance(error, HoldfastError | asyncio.CancelledError | msgspec.MsgspecError):
-        return True
-    return isinstance(error, Exception) and type(error).__module__ == "builtins"
-
-
-def ring(bell: threading.Lock) -> None:
-    with contextlib.suppress(RuntimeError):  # The bell has already been rung.
-        bell.release()
 
 
 class BlockingLink(Connector):
@@ -208,11 +85,15 @@ class BlockingLink(Connector):
         self._listener = 0
         """The id of the thread that is reading the socket, or 0. This is only a hint: it is harmless if two threads
         listen."""
-        self._alarm, self._alarmed = socketpair()
-        self._alarm.setblocking(False)
-        self._alarmed.setblocking(False)
+        self._alarm = Alarm()
+        """The alarm that wakes the listener."""
+        self._standby = open_standby()
+        self._attending: BlockingCall[Any] | None = None
+        """An unfinished call whose thread will read the socket, so that the keeper on standby need not."""
         self._asleep_until_ms = 0.0
         """The time at which the sleeping listener will wake up, or 0 if no listener is sleeping."""
+        self._kept_until_ms = 0.0
+        """The time at which the sleeping keeper will wake up, or 0 if it need not be woken for an earlier timer."""
         self._due_ms = inf
         self._release_timer = ReleaseTimer(self.core, self._turn, self.run, self.pause)
         self._has_to_flush = False
@@ -227,7 +108,7 @@ class BlockingLink(Connector):
         """The number of calls so far that ran in their own thread instead of in the keeper thread."""
         self._keeper: threading.Thread | None = None
         self._bell = threading.Lock()
-        """A mutex that is released to wake the keeper."""
+        """A mutex that is released to wake the keeper, if it has no standby."""
         self._bell.acquire()
         self._dozes = False
         self._connection: BlockingConnection | None = None
@@ -261,6 +142,7 @@ class BlockingLink(Connector):
         try:
             self._run_to_end(call, me)
         except BaseException:
+            self._waiting.pop(call, None)  # First, so that no later turn relies on this thread to listen.
             if self.is_broken:
                 work.close()
             else:
@@ -285,9 +167,9 @@ class BlockingLink(Connector):
             elif not has_begun:
                 has_begun = True
                 self._calls += 1
-                self._turn(call.go_on)
+                self._turn(call.go_on, call)
             else:
-                self._listen()
+                self._listen(call)
 
     def _listen_or_sleep(self, call: BlockingCall[Any], me: int) -> None:
         """Become the listener, or sleep until the call has finished or the current listener has left."""
@@ -304,7 +186,7 @@ class BlockingLink(Connector):
     def _leave(self, call: BlockingCall[Any], me: int, *, nested: bool) -> None:
         self._waiting.pop(call, None)
         if nested:
-            self._sound_alarm()  # The interrupted call's response may have been read already.
+            self._alarm.sound()  # The interrupted call's response may have been read already.
             return
         self._stop_listening(me)
 
@@ -317,7 +199,7 @@ class BlockingLink(Connector):
                 for other in list(self._waiting)[:1]:
                     other.ring()
             elif self._dozes or self._served:
-                ring(self._bell)
+                self._wake_keeper()
 
     def _run_in_keeper(self, call: BlockingCall[Any]) -> None:
         """Let the keeper thread run the call, and sleep until the call has finished or the client is closed."""
@@ -326,6 +208,7 @@ class BlockingLink(Connector):
         try:
             if self._listener == self._main:
                 self._listener = 0
+            self._waiting.pop(call, None)
             self.soon(call.go_on)
             # Check last: the keeper may have just exited, or another thread may have finished the call.
             if not self._closed.is_set() and not call.is_over:
@@ -335,23 +218,26 @@ class BlockingLink(Connector):
 
     # Turns.
 
-    def _turn(self, work: Callable[[], object]) -> None:
+    def _turn(self, work: Callable[[], object], call: BlockingCall[Any] | None = None) -> None:
+        """Run ``work`` in a turn. ``call`` is the call for which this thread will listen until it has finished."""
         if get_ident() != self._main:
-            self._use_core(work)
+            self._use_core(work, call)
             return
         blocked = None
         try:
             blocked = block_signals()
-            self._use_core(work)
+            self._use_core(work, call)
         finally:
             unblock_signals(blocked)
 
-    def _use_core(self, work: Callable[[], object]) -> None:
+    def _use_core(self, work: Callable[[], object], call: BlockingCall[Any] | None = None) -> None:
         with self._using:
             if self.is_broken:
                 raise OutcomeUnknown("the client is restarting because another call was interrupted")
             self._user = get_ident()
             try:
+                if call is not None and self._standby is not None:
+                    self._attending = call
                 # Run queued callbacks first, so that the cleanup of an earlier acquire cannot cancel this one.
                 while self._inbox:
                     self._inbox.popleft()()
@@ -374,6 +260,8 @@ class BlockingLink(Connector):
                 self._has_to_flush = False
                 self.core.flush()
             elif self._connection is not None and self._connection.outbox:
+                if self._attending is not None and not self._attending.is_over and self._standby is not None:
+                    self._standby.watch(False)  # First, because the response may arrive before this thread runs again.
                 self._flush(self._connection)
             else:
                 if self.core.deferred or self._release_timer.due_ms != inf:
@@ -382,16 +270,34 @@ class BlockingLink(Connector):
                     break
         if self._wanted and self._connection is None and not self._is_dialing:
             self._dial_anew()
+        if self._standby is not None:
+            self._instruct_keeper(self._standby)
         if self._due_ms < self._asleep_until_ms:
-            self._sound_alarm()
+            self._alarm.sound()
+        if self._due_ms < self._kept_until_ms:
+            self._kept_until_ms = 0.0
+            self._wake_keeper()
         if self._news.calls:
             self._news.start()
+
+    def _instruct_keeper(self, standby: Standby) -> None:
+        """Leave the connection to the keeper, unless a calling thread is going to listen.
+
+        That thread either takes another turn or wakes the keeper, so the connection never stays unattended.
+        """
+        if self._attending is not None and self._attending.is_over:
+            self._attending = None
+            for other in list(self._waiting):
+                if not other.is_over:
+                    self._attending = other
+                    break
+        standby.watch(self._attending is None, self._connection is not None and bool(self._connection.unsent))
 
     def _flush(self, connection: BlockingConnection) -> None:
         try:
             connection.flush()
             if connection.unsent:
-                self._sound_alarm()  # The listener must also wait for the socket to become writable.
+                self._alarm.sound()  # The listener must also wait for the socket to become writable.
         except (OSError, HoldfastError) as error:
             self._lose(connection, str(error))
 
@@ -468,10 +374,11 @@ class BlockingLink(Connector):
     def _close_alarm(self) -> None:
         """Close the wake-up sockets. The listener wakes up, and no thread can sleep on them again."""
         self._alarm.close()
-        self._alarmed.close()
+        if self._standby is not None:
+            self._standby.close()
 
     def __del__(self) -> None:
-        for end in (getattr(self, "_alarm", None), getattr(self, "_alarmed", None), getattr(self, "_connection", None)):
+        for end in (getattr(self, "_alarm", None), getattr(self, "_standby", None), getattr(self, "_connection", None)):
             if end is not None:
                 end.close()
 
@@ -528,10 +435,12 @@ class BlockingLink(Connector):
             connection.close()
             return
         self._connection, self._is_dialing = connection, False
+        if self._standby is not None:
+            self._standby.attach(connection.fileno())
         self.send = connection.send
         self._connected(welcome, connection.peer)
         self._take(connection, rest)
-        self._sound_alarm()  # The listener is not polling the new connection yet.
+        self._alarm.sound()  # The listener is not polling the new connection yet.
 
     def _refused_for_good(self, error: HoldfastError) -> None:
         self._turn(partial(super()._refused_for_good, error))
@@ -539,30 +448,30 @@ class BlockingLink(Connector):
     def _lose(self, connection: BlockingConnection, why: str) -> None:
         if connection is self._connection:
             self._connection = None
+            if self._standby is not None:
+                self._standby.detach()
             connection.abandon()
             self._disconnected(connection.peer, why)
 
     # Listening.
 
-    def _listen(self) -> None:
+    def _listen(self, call: BlockingCall[Any] | None = None) -> None:
         """Wait for data, a wake-up or the next timer, and then handle it in a turn."""
-        self._asleep_until_ms = self._due_ms
+        self._asleep_until_ms = inf  # First, so that a turn which sets an earlier timer meanwhile sounds the alarm.
+        due_ms = self._asleep_until_ms = self._due_ms
         # Limit the sleep, because with two listeners one can consume the other's wake-up.
-        wait_ms = min(max(self._due_ms - self._clock_ms(), 0.0), DOZE_S * 1000)
-        alarm, connection = self._alarmed.fileno(), self._connection
-        line = connection.fileno() if connection is not None else alarm
-        alarmed = has_news = True
-        if alarm != -1 and line != -1:  # Otherwise one of the sockets has just been closed.
-            # Catch no errors here: they come from a signal handler, which may well raise TimeoutError.
-            is_full = connection is not None and bool(connection.unsent)
-            alarmed, has_news = _news(alarm, line, wait_ms, is_full=is_full)
+        wait_ms = min(max(due_ms - self._clock_ms(), 0.0), DOZE_S * 1000)
+        connection = self._connection
+        if connection is None:
+            alarmed, has_news = self._alarm.wait(None, wait_ms)
+        else:
+            alarmed, has_news = self._alarm.wait(connection.fileno(), wait_ms, bool(connection.unsent))
         self._asleep_until_ms = 0.0
-        self._turn(partial(self._deal, alarmed, has_news))
+        self._turn(partial(self._deal, alarmed, has_news), call)
 
     def _deal(self, alarmed: bool, has_news: bool) -> None:
         if alarmed:
-            with contextlib.suppress(OSError):
-                self._alarmed.recv(ALARMS_MAX)
+            self._alarm.clear()
         if has_news:
             self.receive()
         if self._due_ms <= self._clock_ms():
@@ -596,11 +505,6 @@ class BlockingLink(Connector):
             except (*UNREADABLE, ValueError) as error:
                 self._lose(connection, f"the router sent an invalid message: {error}")
 
-    def _sound_alarm(self) -> None:
-        """Wake the listener."""
-        with contextlib.suppress(OSError):  # Enough wake-ups are pending, or the client is closed.
-            self._alarm.send(b"\0")
-
     # The core's driver interface.
 
     def flush_soon(self) -> None:
@@ -628,8 +532,9 @@ class BlockingLink(Connector):
 
     def soon(self, callback: Callable[[], object]) -> None:
         self._inbox.append(callback)
-        self._sound_alarm()
-        ring(self._bell)
+        if self._standby is None:  # Otherwise the keeper takes a turn, whichever thread listens.
+            self._alarm.sound()
+        self._wake_keeper()
 
     def surely(self, callback: Callable[[], object]) -> None:
         """Schedule a callback like :meth:`soon`. Start the keeper too, so that the callback runs even if no call
@@ -651,12 +556,47 @@ class BlockingLink(Connector):
             self._keeper = start_thread("holdfast", self._keep)
         return self._keeper is not None
 
+    def _wake_keeper(self) -> None:
+        if self._standby is None:
+            ring(self._bell)
+        else:
+            self._standby.alarm.sound()
+
     def _keep(self) -> None:
+        if self._standby is None:
+            self._keep_by_looking()
+        else:
+            self._keep_on_standby(self._standby)
+
+    def _keep_on_standby(self, standby: Standby) -> None:
+        """Sleep until a timer is due, a callback is queued, or a message arrives for which no caller listens."""
+        while not self._closed.is_set():
+            self._kept_until_ms = inf  # First, so that a turn which sets an earlier timer meanwhile wakes this thread.
+            now_ms = self._clock_ms()
+            until_ms = self._kept_until_ms = min(self._due_ms, now_ms + DOZE_S * 1000)
+            is_woken = standby.wait(max(until_ms - now_ms, 0.0))
+            self._kept_until_ms = 0.0
+            if self._closed.is_set() or not (is_woken or self._due_ms <= self._clock_ms()):
+                continue
+            with contextlib.suppress(OutcomeUnknown):  # A turn was interrupted meanwhile.
+                self._turn(self._stand_in)
+            if listener := self._listener:
+                self._stop_listening(listener)
+                self._alarm.sound()  # This turn may have finished the listener's call.
+
+    def _stand_in(self) -> None:
+        """Take over until a caller's next turn. The listener may have been interrupted, or be in a signal handler."""
+        self._attending = None
+        self._deal(False, True)
+
+    def _keep_by_looking(self) -> None:
+        """Listen whenever the program has stopped making calls, or a timer is due between two calls."""
         me, calls = get_ident(), -1
         while not self._closed.is_set():
-            is_overdue = self._due_ms + OVERDUE_MS < self._clock_ms()
+            late_ms = self._clock_ms() - self._due_ms
+            is_overdue = late_ms > OVERDUE_MS
             """Whether the listener is stuck, for example in a signal handler."""
-            if is_overdue or self._served or self._calls == calls:
+            if late_ms >= 0 or self._served or self._calls == calls:
                 if is_overdue or not self._listener:
                     self._listener = me
             else:
@@ -668,7 +608,11 @@ class BlockingLink(Connector):
                 continue
             self._dozes, calls = self._calls == calls, self._calls
             if not self._dozes:
-                self._bell.acquire(timeout=LOOK_S)
+                self._kept_until_ms = inf
+                now_ms = self._clock_ms()
+                until_ms = self._kept_until_ms = min(max(self._due_ms, now_ms + 1.0), now_ms + LOOK_S * 1000)
+                self._bell.acquire(timeout=(until_ms - now_ms) / 1000)
+                self._kept_until_ms = 0.0
             elif self._listener:  # Check last: the listener may have just left without seeing that we doze.
                 overdue_s = (self._due_ms + OVERDUE_MS - self._clock_ms()) / 1000
                 self._bell.acquire(timeout=min(max(overdue_s, LOOK_S), DOZE_S))
@@ -695,31 +639,3 @@ def call_program(callback: Callable[[T], object], what: T) -> None:
                 asyncio.run(called)
         except BaseException as error:  # noqa: BLE001 - it must not stop the program or other callbacks
             log.error("a callback raised %r", error, exc_info=error)
-
-
-if hasattr(select, "poll"):
-
-    def _news(alarm: int, line: int, wait_ms: float, *, is_full: bool) -> tuple[bool, bool]:
-        """Wait, and return whether a wake-up arrived and whether the connection is readable or writable.
-
-        ``line`` is the descriptor of the connection, or equal to ``alarm`` if there is no connection.
-        """
-        poll = select.poll()
-        poll.register(line, select.POLLIN | (select.POLLOUT if is_full else 0))
-        poll.register(alarm, select.POLLIN)
-        found = poll.poll(None if wait_ms == inf else ceil(wait_ms))
-        alarmed = bool(found) and alarm in (found[0][0], found[-1][0])
-        return alarmed, len(found) > alarmed
-
-else:
-
-    def _news(alarm: int, line: int, wait_ms: float, *, is_full: bool) -> tuple[bool, bool]:
-        try:
-            found, free, _ = select.select(
-                {alarm, line}, [line] if is_full else [], [], None if wait_ms == inf else wait_ms / 1000
-            )
-        except OSError as error:
-            if error.errno is None:
-                raise  # A signal handler raised this error.
-            return True, True  # One of the sockets has just been closed.
-        return alarm in found, (line != alarm and line in found) or bool(free)

@@ -1,0 +1,118 @@
+"""The ways in which the threads of the blocking transport sleep, and are woken."""
+
+from __future__ import annotations
+
+import contextlib
+import select
+from math import ceil
+from socket import socketpair
+from typing import Final
+
+ALARMS_MAX: Final = 4096
+"""The maximum number of wake-up bytes read at once."""
+
+if hasattr(select, "poll"):
+
+    def _news(alarm: int, line: int, wait_ms: float, is_full: bool) -> tuple[bool, bool]:
+        poll = select.poll()
+        poll.register(line, select.POLLIN | select.POLLOUT if is_full else select.POLLIN)
+        poll.register(alarm, select.POLLIN)
+        found = poll.poll(ceil(wait_ms))
+        alarmed = bool(found) and alarm in (found[0][0], found[-1][0])
+        return alarmed, len(found) > alarmed
+
+else:
+
+    def _news(alarm: int, line: int, wait_ms: float, is_full: bool) -> tuple[bool, bool]:
+        try:
+            found, free, _ = select.select({alarm, line}, [line] if is_full else [], [], wait_ms / 1000)
+        except OSError as error:
+            if error.errno is None:
+                raise  # A signal handler raised this error.
+            return True, True  # One of the sockets has just been closed.
+        return alarm in found, (line != alarm and line in found) or bool(free)
+
+
+class Alarm:
+    """A pair of sockets with which any thread wakes the thread that sleeps in :meth:`wait`."""
+
+    def __init__(self) -> None:
+        self._sender, self._receiver = socketpair()
+        self._sender.setblocking(False)
+        self._receiver.setblocking(False)
+
+    def sound(self) -> None:
+        with contextlib.suppress(OSError):  # Enough wake-ups are pending, or the client is closed.
+            self._sender.send(b"\0")
+
+    def clear(self) -> None:
+        with contextlib.suppress(OSError):
+            self._receiver.recv(ALARMS_MAX)
+
+    def wait(self, line: int | None, wait_ms: float, is_full: bool = False) -> tuple[bool, bool]:
+        """Sleep, and return whether the alarm has sounded and whether the descriptor ``line`` is ready.
+
+        The descriptor is ready if it is readable. With ``is_full``, it is also ready if it is writable.
+        """
+        alarm = self._receiver.fileno()
+        if alarm == -1 or line == -1:
+            return True, True  # One of the sockets has just been closed.
+        # Catch no errors here: they come from a signal handler, which may well raise TimeoutError.
+        return _news(alarm, alarm if line is None else line, wait_ms, is_full)
+
+    def close(self) -> None:
+        """Close the sockets. The sleeping thread wakes up, and no thread can sleep on them again."""
+        self._sender.close()
+        self._receiver.close()
+
+
+class Standby:
+    """The place where the keeper sleeps on Linux. Other threads can change what wakes it, without waking it.
+
+    The keeper polls an epoll instance, which contains only the connection. It may be changed only during a turn, but
+    any thread may sound :attr:`alarm`. A forked child shares the instance with its parent, so it must do nothing but
+    :meth:`close` it.
+    """
+
+    def __init__(self) -> None:
+        self.alarm = Alarm()
+        self._epoll = select.epoll()
+        self._descriptor = self._epoll.fileno()
+        self._line = -1
+        self._events = 0
+
+    def wait(self, wait_ms: float) -> bool:
+        """Sleep for at most ``wait_ms``, and return whether the alarm or the connection ended the sleep."""
+        alarmed, is_ready = self.alarm.wait(self._descriptor, wait_ms)
+        if alarmed:
+            self.alarm.clear()
+        return alarmed or is_ready
+
+    def attach(self, line: int) -> None:
+        """Add the descriptor of a new connection. It does not wake the keeper until :meth:`watch` is called."""
+        self._epoll.register(line, 0)
+        self._line, self._events = line, 0
+
+    def detach(self) -> None:
+        """Remove the connection. Closing it would not be enough while a child process has a copy of it."""
+        line, self._line = self._line, -1
+        if line != -1:
+            self._epoll.unregister(line)
+
+    def watch(self, reads: bool, writes: bool = False) -> None:
+        """Set whether the keeper wakes up when the connection is readable, and when it is writable."""
+        events = (select.POLLIN | select.POLLOUT if writes else select.POLLIN) if reads else 0  # the same as epoll's
+        if events != self._events and self._line != -1:
+            self._events = events
+            self._epoll.modify(self._line, events)
+
+    def close(self) -> None:
+        """Close all descriptors. The keeper wakes up, and the other methods have no effect from now on."""
+        self._line = self._descriptor = -1
+        self.alarm.close()
+        self._epoll.close()
+
+
+def open_standby() -> Standby | None:
+    """Return a new standby, or None if there is no epoll: on other systems than Linux, and under gevent."""
+    return Standby() if hasattr(select, "epoll") else None
