@@ -107,6 +107,8 @@ class BlockingLink(Connector):
         self._calls = 0
         """The number of calls so far that ran in their own thread instead of in the keeper thread."""
         self._keeper: threading.Thread | None = None
+        self._keeping = threading.Lock()
+        """The mutex that the keeper holds while it runs."""
         self._bell = threading.Lock()
         """A mutex that is released to wake the keeper, if it has no standby."""
         self._bell.acquire()
@@ -116,6 +118,7 @@ class BlockingLink(Connector):
         """Whether the transport should be connected."""
         self._is_dialing = False
         self._closed = threading.Event()
+        self._is_forked = False
         self._news = Teller("holdfast news")
         """The queue of callbacks that set threading events.
 
@@ -199,7 +202,7 @@ class BlockingLink(Connector):
                 for other in list(self._waiting)[:1]:
                     other.ring()
             elif self._dozes or self._served:
-                self._wake_keeper()
+                ring(self._bell)
 
     def _run_in_keeper(self, call: BlockingCall[Any]) -> None:
         """Let the keeper thread run the call, and sleep until the call has finished or the client is closed."""
@@ -236,7 +239,7 @@ class BlockingLink(Connector):
                 raise OutcomeUnknown("the client is restarting because another call was interrupted")
             self._user = get_ident()
             try:
-                if call is not None and self._standby is not None:
+                if call is not None and self._standby is not None and self._listener in (0, self._user):
                     self._attending = call
                 # Run queued callbacks first, so that the cleanup of an earlier acquire cannot cancel this one.
                 while self._inbox:
@@ -367,6 +370,10 @@ class BlockingLink(Connector):
     def forked(self) -> None:
         """Disable this transport in a forked child, without affecting the parent's connection or locks."""
         self.core.forked()
+        # Under gevent, the keeper and the callers live on in the child. They must stop polling closed sockets.
+        self._is_forked = True
+        self._closed = threading.Event()  # A thread of the parent may hold the mutex of the old event.
+        self._closed.set()
         if self._connection is not None:
             self._connection.abandon()
         self._close_alarm()
@@ -467,6 +474,8 @@ class BlockingLink(Connector):
         else:
             alarmed, has_news = self._alarm.wait(connection.fileno(), wait_ms, bool(connection.unsent))
         self._asleep_until_ms = 0.0
+        if self._is_forked:
+            self.core.check_open()
         self._turn(partial(self._deal, alarmed, has_news), call)
 
     def _deal(self, alarmed: bool, has_news: bool) -> None:
@@ -532,7 +541,7 @@ class BlockingLink(Connector):
 
     def soon(self, callback: Callable[[], object]) -> None:
         self._inbox.append(callback)
-        if self._standby is None:  # Otherwise the keeper takes a turn, whichever thread listens.
+        if self._standby is None or self._keeper is None:  # A keeper on standby takes a turn beside any listener.
             self._alarm.sound()
         self._wake_keeper()
 
@@ -552,6 +561,8 @@ class BlockingLink(Connector):
         """Start the keeper unless it is running, and return whether it is running now."""
         if self._closed.is_set():
             return False
+        if self._keeping.locked():
+            return True
         if self._keeper is None or not self._keeper.is_alive():
             self._keeper = start_thread("holdfast", self._keep)
         return self._keeper is not None
@@ -563,10 +574,17 @@ class BlockingLink(Connector):
             self._standby.alarm.sound()
 
     def _keep(self) -> None:
-        if self._standby is None:
-            self._keep_by_looking()
-        else:
-            self._keep_on_standby(self._standby)
+        if not self._keeping.acquire(blocking=False):
+            return  # Several threads have started a keeper at the same time.
+        try:
+            if self._standby is None:
+                self._keep_by_looking()
+            else:
+                self._keep_on_standby(self._standby)
+        finally:
+            self._keeping.release()
+        if self._is_forked:
+            threading.Event().wait()  # gevent prints an error if a thread of the parent ends in the child.
 
     def _keep_on_standby(self, standby: Standby) -> None:
         """Sleep until a timer is due, a callback is queued, or a message arrives for which no caller listens."""
@@ -580,12 +598,11 @@ class BlockingLink(Connector):
                 continue
             with contextlib.suppress(OutcomeUnknown):  # A turn was interrupted meanwhile.
                 self._turn(self._stand_in)
-            if listener := self._listener:
-                self._stop_listening(listener)
+            if self._listener:
                 self._alarm.sound()  # This turn may have finished the listener's call.
 
     def _stand_in(self) -> None:
-        """Take over until a caller's next turn. The listener may have been interrupted, or be in a signal handler."""
+        """Take over until the listener's next turn. It may have been interrupted, or be stuck in a signal handler."""
         self._attending = None
         self._deal(False, True)
 
@@ -603,7 +620,7 @@ class BlockingLink(Connector):
                 # Calling threads listen for themselves, which avoids waking another thread.
                 self._stop_listening(me)
             if self._listener == me:
-                with contextlib.suppress(OutcomeUnknown):  # A turn was interrupted meanwhile.
+                with contextlib.suppress(OutcomeUnknown, ClientClosed):  # An interruption or a fork ended the link.
                     self._listen()
                 continue
             self._dozes, calls = self._calls == calls, self._calls
