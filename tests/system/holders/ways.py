@@ -81,7 +81,7 @@ def _job(given: Arguments) -> list[str]:
 
 
 def _sdk(way_id: str, row: str, kind: str, style: str, traits: Trait = Trait.NONE, *, is_fast: bool = False) -> Way:
-    signals = ("held", "lost", "on_lost", *(["cancellation"] if style == "asyncio" else []))
+    signals = ("held", "lost", "on_lost", *(["cancellation"] if style.startswith("asyncio") else []))
     traits |= Trait.SDK | (Trait.ONLY_LISTENS if style == "listens" else Trait.NONE)
     command = _python("sdk", "--kind", kind, "--style", style)
     return Way(way_id, row, command, signals, traits, recipe=kind, is_fast=is_fast)
@@ -144,6 +144,7 @@ _SESSION = _RENEWED | Trait.SESSION
 WAYS = (
     _sdk("asyncio", "asyncio", "lock", "asyncio", is_fast=True),
     _sdk("asyncio_agent", "asyncio through the agent", "lock", "asyncio", Trait.AGENT, is_fast=True),
+    _sdk("asyncio_held_by_agent", "asyncio, held by the agent", "reused", "asyncio_held_by_agent", _GRANTED),
     _sdk("threads", "threads", "lock", "polls", is_fast=True),
     _sdk("threads_listening", "threads", "lock", "listens", is_fast=True),
     _sdk("asyncio_lazy", "asyncio", "lazy", "asyncio"),

@@ -110,6 +110,10 @@ async def work_in_task(lock, options):
 async def run_tasks(options):
     async def hold():
         with reporting_outcome():
+            for _ in range(2 if options.kind == "reused" else 0):
+                if earlier := await client.try_lock(options.name, ttl=options.ttl):
+                    assert earlier.held_by == held_by
+                    await earlier.release()
             async with make_lock(client, session, options) as lock:
                 await work_in_task(lock, options)
 
@@ -122,7 +126,8 @@ async def run_tasks(options):
         report("shared")
 
     loop, tasks = asyncio.get_running_loop(), []
-    client = await holdfast.connect(timeout=TIMEOUT_S)
+    held_by = "agent" if options.style == "asyncio_held_by_agent" else "client"
+    client = await holdfast.connect(timeout=TIMEOUT_S, held_by=held_by)
     session = client.session(ttl=options.ttl) if options.kind == "session" else None
     holding = asyncio.create_task(hold())
     loop.add_signal_handler(signal.SIGINT, holding.cancel)
@@ -192,9 +197,10 @@ def run_threads(options):
 def main():
     arguments = parser()
     arguments.add_argument("--kind", required=True)
-    arguments.add_argument("--style", required=True, choices=("asyncio", "polls", "listens", "both"))
+    styles = ("asyncio", "asyncio_held_by_agent", "polls", "listens", "both")
+    arguments.add_argument("--style", required=True, choices=styles)
     options = arguments.parse_args()
-    if options.style == "asyncio":
+    if options.style.startswith("asyncio"):
         asyncio.run(run_tasks(options))
     else:
         run_threads(options)

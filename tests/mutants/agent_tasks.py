@@ -1,0 +1,25 @@
+"""Bugs in asyncio clients whose locks the agent holds."""
+
+from __future__ import annotations
+
+from math import inf
+
+from holdfast._transport.agent_tasks import AgentTasks, TaskHold
+
+from .mutant import Mutant, Promise, Selection, patch
+
+_CONTRACT = "tests/system/holders/test_contract.py::test_holder_keeps_the_contract"
+_TASKS = "tests/agent/test_tasks.py"
+
+MUTANTS = (
+    Mutant(
+        "an asyncio lock that waits for its stopped agent to report the loss", Promise.TOLD,
+        patch(TaskHold, "expiry_ms", inf),
+        (Selection((f"{_CONTRACT}[agent_paused-asyncio_held_by_agent]",), children=True),),
+    ),
+    Mutant(
+        "an asyncio client that closes without releasing the agent's locks", Promise.NOTHING_LEFT,
+        patch(AgentTasks, "close", lambda self: self._link.pause(0)),
+        (Selection((f"{_TASKS}::test_close_releases_all_locks_and_fails_pending_acquires",)),),
+    ),
+)  # fmt: skip
