@@ -60,6 +60,7 @@ STATES = (
     "session ended by another",
     "session ended by its owner",
     "session ended over HTTP",
+    "released lazily",
     "share moved",
     "share used up",
     "snapshot installed",

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable
 from math import inf
-from typing import TYPE_CHECKING, Protocol
+from typing import TYPE_CHECKING, Literal, Protocol
 
 import holdfast
 from holdfast.errors import (
@@ -30,6 +30,8 @@ if TYPE_CHECKING:
     from tests.simulation.watch import Ask, Watch
 
 POOL_CAPACITY = 3
+LAZY_NUMBER = 2
+"""The steps with this ``number`` release their locks lazily."""
 TROUBLE = (
     AlreadyHeld, LockLost, LockTimeout, NotHeld, OutcomeUnknown, Overloaded, QuotaExceeded, SessionLost, Unavailable,
 )  # fmt: skip
@@ -139,6 +141,10 @@ class Mine:
         return self.lock.remaining() if self.lock is not None else 0.0
 
 
+def _release_of(step: Step) -> Literal["eager", "lazy"]:
+    return "lazy" if step.number == LAZY_NUMBER else "eager"
+
+
 class SdkWorker:
     def __init__(
         self, application: Applier, client: holdfast.Client, session: holdfast.Session, process: Process, who: str
@@ -160,7 +166,7 @@ class SdkWorker:
 
     def _lock(self, step: Step, **more: object) -> holdfast.Lock:
         arguments: dict[str, object] = {"ttl": step.ttl, "wait": step.wait, "metadata": self._what, **more}
-        return self._client.lock(step.name, **arguments)  # type: ignore[arg-type]
+        return self._client.lock(step.name, release=_release_of(step), **arguments)  # type: ignore[arg-type]
 
     def _ask(self, lock: holdfast.Lock, mode: str = "exclusive", permits: int = 1, floor: int | None = None) -> Ask:
         terms = Terms(mode, permits, POOL_CAPACITY if mode == "permits" else 1, lock._hold.wait_ms)
@@ -201,7 +207,10 @@ class SdkWorker:
         except (OutcomeUnknown, Unavailable):
             self._watch.world.count("state: release without an answer")
             raise
-        release()
+        if lock._is_lazy:  # The service has not acknowledged anything yet.
+            self._watch.world.count("state: released lazily")
+        else:
+            release()
 
     async def _hold(self, step: Step, lock: holdfast.Lock, mode: str = "exclusive", permits: int = 1) -> None:
         await self._acquire(lock, mode, permits)
@@ -234,8 +243,9 @@ class SdkWorker:
     async def permits(self, step: Step) -> None:
         permits = 1 + step.number % POOL_CAPACITY
         semaphore = self._client.semaphore(
-            step.name, POOL_CAPACITY, permits, ttl=step.ttl, wait=step.wait, metadata=self._what
-        )
+            step.name, POOL_CAPACITY, permits, ttl=step.ttl, wait=step.wait, metadata=self._what,
+            release=_release_of(step),
+        )  # fmt: skip
         await self._hold(step, semaphore, "permits", permits)
 
     async def attempt(self, step: Step) -> None:
@@ -341,7 +351,7 @@ class SdkWorker:
         taken: list[holdfast.Lock] = []
         async with self._client.session(ttl=step.ttl) as session:
             for name in step.session_names:
-                lock = session.lock(name, wait=step.wait, metadata=self._what)
+                lock = session.lock(name, wait=step.wait, metadata=self._what, release=_release_of(step))
                 await self._acquire(lock)
                 taken.append(lock)
             await self._stay(step)
@@ -352,7 +362,7 @@ class SdkWorker:
     async def reentrant(self, step: Step) -> None:
         session = self._session
         outer = session.lock(step.name, wait=step.wait, reentrant=True, metadata=self._what)
-        inner = session.lock(step.name, wait=step.wait, reentrant=True, metadata=self._what)
+        inner = session.lock(step.name, wait=step.wait, reentrant=True, metadata=self._what, release=_release_of(step))
         try:
             await self._acquire(outer, "reentrant")
             try:
