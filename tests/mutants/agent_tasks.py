@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from math import inf
-
 from holdfast._transport.agent_tasks import AgentTasks, TaskHold
 
 from .mutant import Mutant, Promise, Selection, patch
@@ -13,9 +11,9 @@ _TASKS = "tests/agent/test_tasks.py"
 
 MUTANTS = (
     Mutant(
-        "an asyncio lock that waits for its stopped agent to report the loss", Promise.TOLD,
-        patch(TaskHold, "expiry_ms", inf),
-        (Selection((f"{_CONTRACT}[agent_paused-asyncio_held_by_agent]",), children=True),),
+        "an asyncio client that ignores the losses that its agent reports", Promise.TOLD,
+        patch(TaskHold, "lose", lambda self, reason, text="": None),
+        (Selection((f"{_CONTRACT}[steal-asyncio_held_by_agent]",), children=True),),
     ),
     Mutant(
         "an asyncio client that closes without releasing the agent's locks", Promise.NOTHING_LEFT,

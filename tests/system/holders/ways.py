@@ -144,7 +144,9 @@ _SESSION = _RENEWED | Trait.SESSION
 WAYS = (
     _sdk("asyncio", "asyncio", "lock", "asyncio", is_fast=True),
     _sdk("asyncio_agent", "asyncio through the agent", "lock", "asyncio", Trait.AGENT, is_fast=True),
-    _sdk("asyncio_held_by_agent", "asyncio, held by the agent", "reused", "asyncio_held_by_agent", _GRANTED),
+    _sdk(
+        "asyncio_held_by_agent", "asyncio, held by the agent", "reused", "asyncio_held_by_agent", _GRANTED, is_fast=True
+    ),
     _sdk("threads", "threads", "lock", "polls", is_fast=True),
     _sdk("threads_listening", "threads", "lock", "listens", is_fast=True),
     _sdk("asyncio_lazy", "asyncio", "lazy", "asyncio"),
