@@ -102,9 +102,9 @@ def reconnected():
     cycles()
 
 actions = cycles, interrupted, forked, reconnected, in_threads
-print([action.__name__ for action in actions if not loss_is_reported_after(action)])
+print(next((action.__name__ for action in actions if not loss_is_reported_after(action)), "none missed"))
 """
-    assert await output_at(service.url, program) == "[]"
+    assert await output_at(service.url, program) == "none missed"
 
 
 @pytest.mark.long

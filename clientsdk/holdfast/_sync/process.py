@@ -17,7 +17,7 @@ from holdfast._client.client import Client
 from holdfast._client.info import LockInfo
 from holdfast._transport import threads
 from holdfast._transport.base import Connector
-from holdfast._transport.blocking import BlockingCall
+from holdfast._transport.blocking_call import BlockingCall
 from holdfast._transport.exit_handlers import at_end
 from holdfast._transport.forgotten import RECHECK_S, warn_of_forgotten_client
 from holdfast._transport.origins import Origin
