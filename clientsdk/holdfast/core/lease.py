@@ -33,6 +33,8 @@ arrive."""
 BACKGROUND_PAUSE_MS_MAX: Final = 4000.0
 """The longest pause before a rejected background operation is issued again. The pause doubles with each rejection."""
 NOT_QUERIED: Final = -1
+HELD_QUERIED_MAX: Final = 64
+"""The number of held locks in a group up to which the client queries all of them when events may have been lost."""
 NO_REASON: Final = Reason.NONE
 
 # Looking up an enum member through its class costs 70 ns, so the hot path uses these constants.
@@ -645,7 +647,10 @@ class GroupClient:
                 operation.resume()
 
     def query_tickets(self) -> None:
-        """Query the state of every waiting ticket and every rarely renewed lock, because events may have been lost."""
+        """Query the state of the waiting tickets and the held locks, because events may have been lost.
+
+        Of many held locks, only the rarely renewed ones are queried. The others catch up at their next renewal.
+        """
         self.runtime.active[self.number] = None
         youngest = next(reversed(self.tickets), 0)
         if youngest == self._queried:
@@ -653,7 +658,7 @@ class GroupClient:
         self._queried = youngest
         asked = list(self.tickets.values())
         for token, lease in self.held.items():
-            if lease.is_renewed_rarely:
+            if len(self.held) <= HELD_QUERIED_MAX or lease.is_renewed_rarely:
                 asked += lease.holds_of(token)
         for hold in asked:
             hold.query_ticket()
