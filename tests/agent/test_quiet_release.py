@@ -8,11 +8,11 @@ from holdfast.core.agent_pool import LISTEN_AGAIN_MS
 from holdfast.core.call import Call
 from holdfast.core.lock import HELD, Hold
 from holdfast.errors import LockLost
-from holdfast.protocol.agent import AgentMsg, Listen
+from holdfast.protocol.agent import AgentMsg, Listen, Look, Release
 from holdfast.protocol.frames import Kind, Options, Reason, encode
 from tests.sdk.world import Promise
 
-from .machine import Wire, held
+from .machine import A, Wire, held
 from .program import NAME, TICK_MS, TTL_MS, Program
 
 QUIET, RELEASE = AgentMsg.QUIET_RELEASE, AgentMsg.RELEASE
@@ -184,6 +184,29 @@ def test_client_of_an_agent_without_quiet_grants_waits_and_rarely_asks_again(pro
         requests += program.requests
         assert release(program, hold) == [RELEASE]
     assert requests.count(AgentMsg.LISTEN) == 1
+
+
+@pytest.mark.parametrize("is_released", [False, True])
+def test_renewal_that_crosses_a_recall_waits_until_the_lock_is_settled_or_released(machine, is_released):
+    attending = []
+    machine.agent.attend_of = lambda wire: attending.append
+    other, wire = machine.world.peer().register(), machine.process()
+    wire.ask(AgentMsg.LISTEN, Listen(quiet=True))
+    token = held(wire, ttl_ms=10_000).token
+    other.lock(A, wait_ms=60_000).acquire()
+    machine.settle()
+    number = wire.ask(AgentMsg.LOOK, Look(A, token, renew=True, ttl_ms=50_000))
+    machine.settle()
+    if is_released:
+        wire.ask(QUIET, Release(A, token))
+    attending.pop()()
+    machine.settle()
+    if is_released:
+        with pytest.raises(LockLost) as raised:
+            wire.answer(number)
+        assert raised.value.reason == Reason.RELEASED
+    else:
+        assert wire.answer(number).remaining_ms > 49_000
 
 
 def test_process_that_has_not_asked_for_quiet_grants_gets_the_held_of_0_4_0(machine):

@@ -5,6 +5,7 @@ The agent acquires every lock through its own client, so the requests and renewa
 
 from __future__ import annotations
 
+from functools import partial
 from math import inf
 from typing import Any, Final
 
@@ -365,16 +366,26 @@ class OwnLock(HeldLock):
         text = self.hold.text
         if self.is_silent and self.hold.reason == Reason.EXPIRED:
             text = "the agent stopped renewing it because the process was silent for too long"
-        return LockLost(self.name, self.token, self.hold.reason, text)
+        return LockLost(self.name, self.token, self.hold.reason or Reason.RELEASED, text)
 
     def renew(self, waiter: Waiter, ttl_ms: int, trace: TraceContext | None = None) -> None:
         lease = self.hold.lease
         assert lease is not None, "cannot renew a lock that is not held"
+        if self.hold.is_recalled and self.quiet is not None and not self.quiet.is_over:
+            # The service does not extend a recalled hold, so the SETTLE that follows ATTEND must be sent first.
+            self.quiet.end(partial(self._renew_if_held, waiter, ttl_ms, trace))
+            return
         if ttl_ms:
             self.hold.ttl_ms = lease.ttl_ms = ttl_ms
             if ttl_ms > DELEGATED_TTL_MS_MAX:
                 self.hold.settle()  # An idle lock would block the name for the whole TTL if the agent crashed.
         lease.renew(waiter, trace)
+
+    def _renew_if_held(self, waiter: Waiter, ttl_ms: int, trace: TraceContext | None) -> None:
+        if self.until_ms:
+            self.renew(waiter, ttl_ms, trace)
+        else:
+            waiter.set_result(None)
 
     def renewal_changed(self) -> None:
         self.hold.renews = self.renews and not self.is_silent
