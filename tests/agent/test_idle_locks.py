@@ -89,6 +89,19 @@ def test_confirmation_reveals_a_lost_recall(machine):
     assert len(machine.upstream.idle) == 9
 
 
+def test_disconnected_agent_stops_granting_although_it_keeps_requesting_confirmations(machine):
+    names = keep_idle(machine, 20)
+    machine.pass_time(3_000)
+    machine.peer.cut()
+    wire = machine.process()
+    wire.acquire(names[0], ttl_ms=TTL_MS)
+    assert wire.answer().token
+    machine.pass_time(SETTLE_MS_MAX)
+    wire = machine.process()
+    wire.acquire(names[1], ttl_ms=TTL_MS)
+    assert not wire.got
+
+
 def test_confirmation_after_a_gap_does_not_count_for_a_lock_that_was_broken_meanwhile(machine):
     names = keep_idle(machine, 3)
     wire = machine.process()

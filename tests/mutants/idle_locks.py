@@ -16,7 +16,8 @@ _REQUEST, _CONTINUE = Confirmations.request, Confirmations._continue_series
 
 
 def _does_not_wait_for_the_response(self: Confirmations) -> bool:
-    self.sent_ms = self._group.runtime.clock()
+    now_ms = self._group.runtime.clock()
+    self._continue_series(now_ms, now_ms)
     return _REQUEST(self)
 
 
