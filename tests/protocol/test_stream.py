@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import struct
-import time
+import tracemalloc
 
 import pytest
 from hypothesis import given
@@ -72,18 +72,19 @@ def test_oversized_body_is_not_buffered() -> None:
 
 
 def test_buffer_is_not_copied_when_a_body_arrives_one_byte_at_a_time() -> None:
-    def seconds(held: int) -> float:
-        splitter = Splitter()
-        message = pack(4, 1, 1, bytes(held))
-        assert list(splitter.feed(message[:-2000])) == []
-        began = time.perf_counter()
-        for at in range(len(message) - 2000, len(message) - 1):
+    splitter, body = Splitter(), bytes(1 << 20)
+    message = pack(4, 1, 1, body)
+    assert list(splitter.feed(message[:-200])) == []
+    assert list(splitter.feed(message[-200:-199])) == []  # This append makes the buffer reserve room for the rest.
+    tracemalloc.start()
+    try:
+        for at in range(len(message) - 199, len(message) - 1):
             assert list(splitter.feed(message[at : at + 1])) == []
-        took = time.perf_counter() - began
-        assert list(splitter.feed(message[-1:])) == [(4, 1, 1, bytes(held))]
-        return took
-
-    assert min(seconds(2 << 20) for _ in range(3)) < 20 * min(seconds(4000) for _ in range(3))
+        _, peak = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+    assert peak < len(body) // 2
+    assert list(splitter.feed(message[-1:])) == [(4, 1, 1, body)]
 
 
 async def pair() -> tuple[asyncio.Server, Connection, asyncio.Future[Connection], list[tuple[int, bytes | None]]]:
