@@ -64,8 +64,10 @@ def test_sessions_are_kept_alive(cluster: LocalCluster) -> None:
     assert "20 still held after 3.5 s" in seen.line
 
 
-def test_agent_keeps_locks_of_idle_processes_and_releases_those_of_killed_ones() -> None:
+def test_agent_keeps_locks_of_idle_processes_and_releases_those_of_killed_ones(monkeypatch) -> None:
     with LocalCluster(shape=Shape(1, 1, 1)) as cluster:
+        # A preloaded fork cannot reload. Another environment starts the agent in a new interpreter.
+        monkeypatch.setenv("NEW_INTERPRETER", "1")
         seen = behind_agent(cluster, processes=3, locks=2, ttl_s=2.0, seconds=0.7, kills=2, idle=50)
     assert seen.still_held == 6
     assert all(seen.holding[part] > 0 for part in ("router", "nodes", "agent")), "even below a clock tick"
