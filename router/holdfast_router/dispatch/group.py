@@ -272,7 +272,8 @@ class GroupDispatch:
         self._budget.sent(first_time, now)
         queue = self.send_queues[kind]
         queue.requests_in_flight += 1
-        self._in_flight[request] = InFlight(self.leader, self.term, kind, queue.limit.sent(operations, now), batches)
+        sample = queue.latest = queue.limit.sent(operations, now)
+        self._in_flight[request] = InFlight(self.leader, self.term, kind, sample, batches)
         if traceparent:
             parts.append(encode(traceparent))
         body = (_TRIPLE if traceparent else _PAIR) + encode(time_left_ms) + b"".join(parts)

@@ -52,6 +52,8 @@ class SendQueue:
         non-empty."""
         self.limit = ConcurrencyLimit()
         self.requests_in_flight = 0
+        self.latest: Sample | None = None
+        """The latest request, until it ends. Only this request holds back the next one."""
 
     @property
     def operations(self) -> int:
@@ -108,12 +110,12 @@ class SendQueue:
 
     def is_collecting(self, now: float) -> bool:
         """Return whether the queued batches should wait for the response to the request in flight (ADR 8)."""
-        limit = self.limit
+        limit, latest = self.limit, self.latest
         return (
-            self.requests_in_flight > 0
+            latest is not None
             and limit.in_flight + self.operations < SMALL
             and limit.unloaded_s <= NEAR_S
-            and now - limit.sent_at < COLLECT_S_MAX
+            and now - latest.at < COLLECT_S_MAX
         )
 
     def gather(self, batches_max: int = BATCHES_PER_GROUP_REQUEST_MAX) -> list[PendingBatch]:
@@ -157,6 +159,8 @@ class SendQueue:
     def ended(self, sample: Sample, answered_at: float | None) -> None:
         """Record that a group request has ended. ``answered_at`` is the time of the response, or None if it failed."""
         self.requests_in_flight -= 1
+        if sample is self.latest:
+            self.latest = None
         if answered_at is None:
             self.limit.failed(sample)
         else:
@@ -410,8 +414,6 @@ class ConcurrencyLimit:
         """The longest round trip time at which the limit still grows."""
         self.unloaded_s = inf
         """The shortest recent round trip time with few operations in flight."""
-        self.sent_at = -inf
-        """The time at which the latest request was sent."""
         self._base_s = inf
         """The shortest unloaded round trip time in the current window. ``_base_before_s`` holds the last such
         measurement from an earlier window."""
@@ -435,7 +437,6 @@ class ConcurrencyLimit:
 
     def sent(self, operations: int, now: float) -> Sample:
         self.in_flight += operations
-        self.sent_at = now
         return Sample(now, operations, self.in_flight)
 
     def failed(self, sample: Sample) -> None:

@@ -7,6 +7,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from holdfast._util.extensions import is_extension
 from holdfast.protocol.errors import Code
 from holdfast.protocol.frames import Answers, Kind, Status, decode_raw_list, encode
 from holdfast.protocol.limits import BATCHES_PER_GROUP_REQUEST_MAX, GROUP_REQUEST_BYTES_MAX
@@ -281,6 +282,7 @@ class Untouched(PendingBatch):
         return super().__getattribute__(name)
 
 
+@pytest.mark.skipif(is_extension(PendingBatch.__module__), reason="a compiled class cannot be subclassed")
 def test_dropping_caller_does_not_touch_batches_of_other_callers() -> None:
     dispatch = led()
     for request in range(1000):
@@ -707,3 +709,11 @@ def test_batch_is_sent_at_once_where_waiting_would_not_pay(round_trip_s, operati
     dispatch, _ = with_request_in_flight(round_trip_s, operations, kind)
     dispatch.submit(batch(kind=kind))
     assert len(sent(dispatch, 1.0 + later_s)) == 1
+
+
+def test_lost_response_does_not_delay_writes_after_a_later_response() -> None:
+    dispatch, _ = with_request_in_flight(0.001)
+    for at in (2.0, 2.002, 2.004):
+        dispatch.submit(batch())
+        (request,) = sent(dispatch, at)
+        answer(dispatch, request, at + 0.001)
