@@ -7,7 +7,7 @@ rely on, the responses that they received, and the rows before the entry.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field
 from functools import partial
 from typing import TYPE_CHECKING, Any
@@ -35,6 +35,7 @@ from tests.simulation.world import Violation
 
 if TYPE_CHECKING:
     from holdfast_shard.machine.rows import Hold, Lock
+    from holdfast_shard.raft.log import Log
     from tests.simulation.processes import NodeMachine
 
 ROUNDING_MS = 1.001
@@ -85,6 +86,23 @@ class _Owner:
         self._replica.became_leader()
 
 
+class _Machine:
+    """A wrapper around a state machine, which may be compiled too. It intercepts entries and counts snapshots."""
+
+    def __init__(self, machine: BaseMachine, apply: Callable[..., EntryResult], count: Callable[[str], None]) -> None:
+        self._machine = machine
+        self.apply = apply
+        self._count = count
+
+    def export(self) -> Iterator[bytes]:
+        self._count("state: snapshot written")
+        return self._machine.export()
+
+    def restore(self, chunks: Iterable[bytes]) -> None:
+        self._count("state: snapshot installed")
+        self._machine.restore(chunks)
+
+
 class Logs:
     def __init__(self, watch: Watch, total: int) -> None:
         self._watch = watch
@@ -124,14 +142,12 @@ class Logs:
         journal = node.engine.journal
         if journal.torn is not None:
             self._world.count("state: torn tail cut")
-        self._counted(journal, "append_truncate", "log truncated")
-        for replica in node.engine.host.replicas.values():
+        for group, replica in node.engine.host.replicas.items():
             replica.engine._owner = _Owner(replica, partial(self._became_leader, machine, replica))
-        for group, state in node.engine.machines.items():
-            assert isinstance(state, BaseMachine)
-            self._counted(state, "restore", "snapshot installed")
-            self._counted(state, "export", "snapshot written")
-            state.apply = partial(self._apply, group, state, state.apply)  # type: ignore[method-assign]
+            replica.log.on_truncate = partial(self._truncated, replica.log, replica.log.on_truncate)
+            state = node.engine.machines[group]
+            watched = _Machine(state, partial(self._apply, group, state), self._world.count)
+            replica.applier._machine = replica.compaction._machine = watched
 
     def _became_leader(self, machine: NodeMachine, replica: Replica) -> None:
         before = self._leaders.setdefault((replica.group, replica.term), machine.number)
@@ -139,14 +155,10 @@ class Logs:
             text = f"group {replica.group}, term {replica.term}: nodes {before} and {machine.number}"
             self._violate("one leader in a term", text)
 
-    def _counted(self, owner: object, method: str, state: str) -> None:
-        call = getattr(owner, method)
-
-        def counting(*arguments: object) -> object:
-            self._world.count(f"state: {state}")
-            return call(*arguments)
-
-        setattr(owner, method, counting)
+    def _truncated(self, log: Log, notify: Callable[[int], None], last: int) -> None:
+        if log.first_index <= log.commit_index:  # Otherwise a snapshot is replacing the whole log.
+            self._world.count("state: log truncated")
+        notify(last)
 
     def node_refused(self, refusal: Refusal) -> None:
         if refusal.code == Code.NOT_LEADER:
@@ -169,12 +181,10 @@ class Logs:
 
     # Entries.
 
-    def _apply(
-        self, group: int, machine: BaseMachine, apply: object, index: int, term: int, payload: bytes | None
-    ) -> EntryResult:
+    def _apply(self, group: int, machine: BaseMachine, index: int, term: int, payload: bytes | None) -> EntryResult:
         log = self._logs.setdefault(group, _Log())
         work = work_by_tenant(machine) if index > log.frontier and isinstance(machine, LockMachine) else {}
-        result: EntryResult = apply(index, term, payload)  # type: ignore[operator]
+        result = machine.apply(index, term, payload)
         known = log.digests.get(index)
         if known is not None:
             if known != machine.digest:
