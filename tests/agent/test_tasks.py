@@ -15,11 +15,15 @@ import pytest
 
 import holdfast
 import holdfast.sync
+from holdfast._client import base_lock
 from holdfast._transport import agent_tasks
+from holdfast.core.agent import AgentCore
 from holdfast.errors import AlreadyHeld, ClientClosed, InvalidArgument, LockLost, LockTimeout, Unavailable
 from holdfast.protocol.frames import Reason
 from tests.support.polling import until
+from tests.system.integration.running import HOLDFAST
 from tests.system.integration.running import holdfast as command
+from tests.system.released.checkout import check_out, environment_of
 
 from .conftest import RunningAgent
 
@@ -164,6 +168,104 @@ async def test_release_by_lock_id_through_the_same_client_frees_the_lock(client,
         await client.release(lock.id)
         assert not lock.held
         assert await rival.try_lock(name)
+
+
+@pytest.mark.parametrize("renew", [True, False])
+async def test_own_lock_is_lost_when_a_steal_with_now_returns(client, name, renew, monkeypatch):
+    monkeypatch.setattr(client._link.agent.core.pool, "_on_lost", lambda lost: None)  # The notification is late.
+    for victim in (client.lock(name), client.lock(name, renew=False)):
+        await victim.acquire()
+        async with await client.steal(name, now=True, renew=renew):
+            assert victim.loss == Reason.STOLEN
+
+
+async def test_own_lock_is_lost_before_a_break_with_now_is_sent(client, rival, name):
+    async def work():
+        async with lock:
+            entered.set()
+            await asyncio.sleep(LONG_S)
+
+    lock, entered = client.lock(name, ttl=LONG_S), asyncio.Event()
+    working = asyncio.create_task(work())
+    await entered.wait()
+    waiting = asyncio.create_task(rival.lock(name).acquire())
+    await until_waiters(rival, name, 1)
+    breaking = asyncio.create_task(client.force_release(name, now=True))
+    await asyncio.sleep(0)
+    assert working.cancelling()
+    await breaking
+    with pytest.raises(LockLost) as caught:
+        await working
+    assert caught.value.reason == Reason.FORCED
+    assert await (await waiting).owned()
+
+
+def test_own_lock_of_a_thread_is_lost_when_a_break_or_steal_with_now_returns(shared_agent, name, monkeypatch):
+    monkeypatch.setattr(AgentCore, "_note_loss", lambda self, lost: None)  # The notification is late.
+    with holdfast.sync.connect(f"holdfast+unix://{shared_agent.path}", shared_agent.key) as client:
+        lock = client.lock(name).acquire()
+        client.force_release(name, now=True)
+        assert lock.loss == Reason.FORCED
+        for victim in (client.lock(name), client.lock(name, session=client.session())):
+            victim.acquire()
+            with client.steal(name, now=True):
+                assert victim.loss == Reason.STOLEN
+
+
+async def test_lazy_release_is_eager_if_the_agent_holds_locks_for_the_client(shared_agent, client, name, monkeypatch):
+    def cycles():
+        with holdfast.sync.connect(url, shared_agent.key, timeout=LONG_S) as blocking, blocking.session() as session:
+            for owner in (blocking, session):
+                owner.lock(name, release="lazy").acquire().release()
+                blocking.try_lock(name).release()
+
+    monkeypatch.setattr(base_lock, "LAZY_MS", 600_000.0)
+    url = f"holdfast+unix://{shared_agent.path}"
+    await asyncio.to_thread(cycles)
+    for renew in (True, False):
+        await (await client.lock(name, renew=renew, release="lazy").acquire()).release()
+        await (await client.try_lock(name)).release()
+
+
+async def test_lazy_release_that_the_agent_forwards_frees_the_lock(shared_agent, rival, name):
+    async with holdfast.connect(f"holdfast+unix://{shared_agent.path}", shared_agent.key) as client:
+        lock = client.lock(name, ttl=LONG_S, release="lazy")
+        for _ in range(3):
+            assert await lock.acquire(blocking=False)
+            await lock.release()
+        assert await rival.lock(name, wait=SOON_S).acquire()
+
+
+@pytest.mark.long
+async def test_known_deadline_stays_about_two_thirds_of_the_ttl_away(client, name):
+    lock = client.lock(name, ttl=6)
+    for _ in range(3):
+        async with lock:
+            pass
+    await asyncio.sleep(2.4)  # The agent keeps the idle lock without renewing it.
+    async with lock:
+        left = [lock.remaining()]
+        for _ in range(100):
+            await asyncio.sleep(0.05)
+            left.append(lock.remaining())
+    assert min(left[0], sorted(left)[20]) > 3.8
+
+
+@pytest.mark.long
+async def test_agent_of_0_4_0_holds_renews_and_releases_locks(service, rival, name, tmp_path):
+    released = {"PYTHONPATH": environment_of(check_out("b232105", tmp_path / "released"))["PYTHONPATH"]}
+    with RunningAgent(service, tmp_path / "agent.sock", program=HOLDFAST, **released) as agent:
+        async with through(agent) as client:
+            lock = client.lock(name, ttl=3, release="lazy")
+            for _ in range(5):
+                await (await lock.acquire()).release()
+            await lock.acquire()
+            await asyncio.sleep(4)
+            assert (lock.held_by, await lock.owned()) == ("agent", True)
+            await rival.force_release(name, now=True)
+            assert await lock.lost == Reason.FORCED
+            await client.lock(name, ttl=LONG_S).acquire()
+        assert await rival.lock(name, wait=SOON_S).acquire()
 
 
 async def test_close_releases_all_locks_and_fails_pending_acquires(client, rival, name):

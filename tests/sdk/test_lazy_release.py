@@ -126,6 +126,23 @@ async def test_release_is_sent_at_once_if_the_timer_thread_cannot_start(service,
         assert await is_freed(other)
 
 
+@kinds
+@pytest.mark.usefixtures("no_timer")
+async def test_waiting_release_is_sent_although_an_exception_breaks_a_turn(service, other, make):
+    async def interrupted():
+        raise SystemExit
+
+    def work(client):
+        lock = make(client)
+        cycle(lock)
+        with pytest.raises(SystemExit):
+            lock._link.run(interrupted())
+
+    async with blocking_client(service) as client:
+        await asyncio.to_thread(work, client)
+        assert await is_freed(other)
+
+
 async def test_block_raises_lock_lost_for_a_loss_that_is_known(client, other):
     with pytest.raises(LockLost):
         async with client.lock("a", **LAZY):

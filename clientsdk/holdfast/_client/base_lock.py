@@ -50,6 +50,8 @@ class LockLink(Protocol):
     def waiter(self) -> Callable[[], Any]: ...
     @property
     def reporter(self) -> Reporter | None: ...
+    @property
+    def releases_lazily(self) -> bool: ...
     async def ask(
         self, kind: Kind, name: str, token: int = 0, options: Options | None = None, group: GroupClient | None = None
     ) -> Answer: ...
@@ -410,7 +412,7 @@ class BaseLock(Shared[Taker]):
     def _release(self) -> Any:
         """Send the release of the held lock, and return what to await for the response."""
         waiter = self._link.waiter()
-        if self._is_lazy and isinstance(self._hold, Hold):  # an agent decides for itself when to release
+        if self._is_lazy and self._link.releases_lazily and isinstance(self._hold, Hold):
             self._hold.release_lazily(LAZY_MS)
             waiter.set_result(None)
             if self._link.reporter is not None:

@@ -46,6 +46,8 @@ from holdfast._util.arguments import (
     whole_of,
 )
 from holdfast._util.wait_for_release import until_let_go
+from holdfast.core.agent import AgentCore
+from holdfast.core.agent_hold import AgentHold
 from holdfast.core.backend import BackendHold
 from holdfast.core.lease import GroupClient
 from holdfast.core.lock import Hold
@@ -356,7 +358,16 @@ class Client:
             self._lock_class, self._link, name, ttl, wait, metadata, core, reason, now, renew
         ).acquire()
         lock.handed_out = True
+        if now and self._agent is not None:
+            await self._notify_of_steal(name, lock._hold.token, reason, self._agent)
         return lock
+
+    async def _notify_of_steal(self, name: str, token: int, reason: str, agent: AgentCore) -> None:
+        """Notify this client's earlier holders, because their notifications may arrive after the grant of ``token``."""
+        holds: list[Hold | AgentHold] = [*Hold.valid_in(self._core, name, 0), *agent.holds_of(name, 0)]
+        for hold in holds:
+            if hold.token < token:
+                hold.lose(Reason.STOLEN, reason)
 
     async def release(self, lock_id: str) -> None:
         """Release a lock by its LockID. Any process of the tenant can do this.
@@ -416,6 +427,14 @@ class Client:
             Unavailable: If the service did not respond within the client's ``timeout``.
             OutcomeUnknown: If no response arrived in time, so that the request may or may not have taken effect.
         """
+        await self._force_release(name, token, reason, now, self._agent)
+
+    @property
+    def _agent(self) -> AgentCore | None:
+        return self._link.agent.core if isinstance(self._link, LinkWithAgent) else None
+
+    async def _force_release(self, name: str, token: int, reason: str, now: bool, agent: AgentCore | None) -> None:
+        """Break a lock. ``agent`` is the back end of the locks that an agent holds for this client."""
         check_name(name)
         token_of(token)
         options = Options(reason=reason_of(reason), now=bool(now))
@@ -423,8 +442,12 @@ class Client:
         mine = Hold.valid_in(self._core, name, token) if now else []
         for hold in mine:
             hold.lose(Reason.FORCED, reason)
+        through_agent = agent.holds_of(name, token) if now and agent is not None else []
         try:
-            with after_a_change() if mine else nullcontext():
+            with (
+                after_a_change() if mine or through_agent else nullcontext(),
+                agent.broken_first(through_agent, reason) if agent is not None else nullcontext(),
+            ):
                 await self._held_call(Kind.FORCE, name, token, options)
         except BaseException:
             # The lock objects already count these holds as lost, so release them even though the request failed.

@@ -17,6 +17,7 @@ from holdfast._sync.process import LOOK_MS, ProcessClient, ThreadLink
 from holdfast._transport.url import Address
 from holdfast._util.clock import boottime_ms
 from holdfast._util.process_id import PROCESS
+from holdfast.core.agent import AgentCore
 from holdfast.core.agent_pool import ConnectionLost
 from holdfast.core.backend import BackendHold
 from holdfast.core.lock import HELD, LOST
@@ -71,6 +72,10 @@ class AgentProcess(ProcessClient):
 
     def _own_link(self) -> ThreadLink | None:
         return self._agent  # The link to a router belongs to ``_service``.
+
+    @property
+    def agent_core(self) -> AgentCore | None:
+        return None if self._agent is None else self._agent.core
 
     def close(self) -> None:
         self._return_ms = inf

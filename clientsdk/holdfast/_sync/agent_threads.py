@@ -80,6 +80,7 @@ class AgentLink:
 
     hold = AgentHold
     says_farewell = True
+    releases_lazily = False
     waiter = Answered
 
     def __init__(

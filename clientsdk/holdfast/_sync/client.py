@@ -315,6 +315,8 @@ class Client:
         lock = new_steal(Lock, holder.link, name, ttl, wait, metadata, core() if core else None, reason, now, renew)
         lock._bind(holder, core).acquire()
         lock.handed_out = True
+        if now and (agent := self._holder.agent_core) is not None:
+            self._process.run(self._client._notify_of_steal(name, lock._hold.token, reason, agent))
         return lock
 
     def release(self, lock_id: str) -> None:
@@ -355,7 +357,7 @@ class Client:
             Unavailable: If the service did not respond within the client's ``timeout``.
             OutcomeUnknown: If no response arrived in time, so that the request may or may not have taken effect.
         """
-        self._process.run(self._client.force_release(name, token=token, reason=reason, now=now))
+        self._process.run(self._client._force_release(name, token, reason, now, self._holder.agent_core))
 
     def end_session(self, session_id: str, *, reason: str = "", now: bool = False) -> None:
         """End a session of any process of the tenant, in every shard group.

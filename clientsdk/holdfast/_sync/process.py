@@ -23,6 +23,7 @@ from holdfast._transport.forgotten import RECHECK_S, warn_of_forgotten_client
 from holdfast._transport.origins import Origin
 from holdfast._util.clock import boottime_ms
 from holdfast._util.fork import after_fork_in_child
+from holdfast.core.agent import AgentCore
 from holdfast.core.backend import Backend, BackendHold
 from holdfast.errors import HoldfastError
 
@@ -157,6 +158,11 @@ class ProcessClient:
     def _own_link(self) -> ThreadLink | None:
         """Return the transport that this object created in this process and is responsible for closing."""
         return self._link
+
+    @property
+    def agent_core(self) -> AgentCore | None:
+        """The back end of the locks that an agent holds for this process, if there is one."""
+        return None
 
     def get_cached(self, name: str) -> LockInfo:
         """Return the state of a lock. The result "not held" may come from a cache."""

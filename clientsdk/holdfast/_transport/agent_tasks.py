@@ -22,8 +22,9 @@ from holdfast.core.agent import AgentCore
 from holdfast.core.agent_hold import REFRESH_AFTER, AgentHold
 from holdfast.core.agent_pool import Connection, Step
 from holdfast.core.client import LOOK_MS
+from holdfast.core.lease import RENEWALS_PER_TTL
 from holdfast.core.lock import HELD, Listener
-from holdfast.core.runtime import Waiter, settle
+from holdfast.core.runtime import GRAIN_MS, Waiter, settle
 from holdfast.errors import HoldfastError
 from holdfast.protocol.agent import AgentMsg, Lost, Release
 from holdfast.protocol.frames import encode
@@ -39,6 +40,10 @@ BUSY_PENDING: Final = 32
 It stays busy until a period has fewer acquires. A busy client holds its locks itself, because its batches then cost
 less than the agent's work for each lock.
 """
+RESERVE: Final = 1 - 1 / RENEWALS_PER_TTL
+"""The share of the TTL that is left when a lease is renewed. The event loop may be blocked for that long."""
+REFRESH_STEPS: Final = 100
+"""Deadlines are requested at multiples of the TTL divided by this number, so that many locks share a request."""
 
 
 class TaskHold(AgentHold):
@@ -52,14 +57,22 @@ class TaskHold(AgentHold):
 
     def acquire(self, waiter: Waiter, listener: Listener | None) -> None:
         self._grant = waiter
-        self._max_hold_ms = self.ttl_ms
+        self._max_hold_ms, self._reserve_ms = self.ttl_ms, self.ttl_ms * RESERVE
         super().acquire(waiter, listener)
 
     def set_deadline(self, asked_ms: float, remaining_ms: float) -> None:
         self._alive_ms = asked_ms
         super().set_deadline(asked_ms, remaining_ms)
-        if remaining_ms > self._max_hold_ms:  # The request has waited for the lock, or the TTL has been extended.
-            self.refresh_ms = min(self.refresh_ms, asked_ms + self._max_hold_ms * REFRESH_AFTER)
+        if self.refresh_ms != inf:
+            # Ask as soon as the agent's renewal is due, and then at each step until the renewal has arrived.
+            step_ms = max(self.ttl_ms / REFRESH_STEPS, GRAIN_MS)
+            renewal_ms = max(self.deadline_ms - self.ttl_ms * RESERVE, asked_ms)
+            alive_ms = asked_ms + self._max_hold_ms * REFRESH_AFTER
+            self.refresh_ms = min(self.refresh_ms, alive_ms, (renewal_ms // step_ms + 1) * step_ms)
+
+    def wants_refresh(self, now_ms: float) -> bool:
+        # An early request would only get the same deadline again.
+        return self.state is HELD and self.refreshing_ms != inf
 
     @property
     def expiry_ms(self) -> float:
@@ -120,8 +133,7 @@ class AgentTasks:
         return True
 
     def valid_holds(self, name: str, token: int) -> list[AgentHold]:
-        hold = self.core.held.get((name, token))
-        return [hold] if hold is not None and hold.until_ms > boottime_ms() else []
+        return [hold for hold in self.core.holds_of(name, token) if hold.until_ms > boottime_ms()]
 
     def close(self) -> Awaitable[object]:
         """Start releasing all locks, and return what to await for the responses."""
@@ -252,6 +264,8 @@ class AgentTasks:
 
 class LinkWithAgent(Link):
     """A :class:`Link` with a second connection, which uses the agent's own protocol."""
+
+    releases_lazily = False
 
     def __init__(self, address: Address, api_key: str, timeout_s: float, tls: ClientTls) -> None:
         self.agent = AgentTasks(self, address, api_key, timeout_s)

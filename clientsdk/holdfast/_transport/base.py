@@ -102,6 +102,10 @@ class Connector:
     reporter: Reporter | None = None
     """The telemetry reporter, or None if the application does not use telemetry."""
 
+    releases_lazily = True
+    """Whether ``release="lazy"`` has an effect. It must not if the client also acquires locks through the agent's own
+    protocol, because such an acquire could overtake the release."""
+
     says_farewell = True
     """Whether the client releases its locks at program exit if it was not closed."""
 

@@ -28,7 +28,7 @@ from holdfast._transport.base import Connector, log
 from holdfast._transport.blocking_call import BlockingCall, Waiter, ring
 from holdfast._transport.blocking_connection import BlockingConnection
 from holdfast._transport.dns import addresses_within
-from holdfast._transport.release_timer import ReleaseTimer
+from holdfast._transport.release_timer import ReleaseTimer, rescue_releases
 from holdfast._transport.standby import Alarm, Standby, open_standby
 from holdfast._transport.threads import (
     Teller,
@@ -77,6 +77,8 @@ class BlockingLink(Connector):
         rng: Random | None = None,
     ) -> None:
         super().__init__(address, api_key, timeout_s, tls, clock_ms, wall, rng)
+        self.releases_lazily = not address.agent
+        self._new_link = partial(BlockingLink, address, api_key, timeout_s, tls)
         self._main = threading.main_thread().ident
         self._using = threading.Lock()
         """The mutex that a thread holds during its turn, that is, while it uses the core."""
@@ -313,6 +315,8 @@ class BlockingLink(Connector):
         self.log(logging.ERROR, "the client was interrupted by %r: it restarts, and its locks are lost", error)
         if self._connection is not None:
             self._connection.abandon()
+        with contextlib.suppress(Exception):
+            rescue_releases(self.core, self._new_link)
         with contextlib.suppress(Exception):
             self.core.close()
         self._end()

@@ -1,6 +1,6 @@
-"""The timer that ends the wait of a blocking client's lazy releases.
+"""Sends a blocking client's lazy releases when a timer ends their wait, before a fork, or after an interrupted turn.
 
-A busy client sets and clears this timer in every cycle, and it rarely fires. On Linux it is a ``timerfd``, which
+A busy client sets and clears the timer in every cycle, and it rarely fires. On Linux it is a ``timerfd``, which
 another thread can change without waking the thread that waits for it.
 """
 
@@ -15,17 +15,22 @@ import weakref
 from collections.abc import Awaitable, Callable, Coroutine
 from functools import partial
 from math import inf
-from typing import Any, Final
+from typing import Any, Final, Protocol
 
 from holdfast._transport.base import FAREWELL_LOOK_S, FAREWELL_S
+from holdfast._transport.exit_handlers import at_end
 from holdfast._transport.threads import start_thread
 from holdfast._util.fork import after_fork_in_child, before_fork
+from holdfast.core.call import Call, Nobody
 from holdfast.core.client import ClientCore
+from holdfast.core.lock import LazyRelease
 from holdfast.errors import HoldfastError
+from holdfast.protocol.frames import BY_HOLDER, Kind
 
 _CLOCK_MONOTONIC: Final = 1
 
 _timers: weakref.WeakSet[ReleaseTimer] = weakref.WeakSet()
+_rescuers: weakref.WeakSet[threading.Thread] = weakref.WeakSet()
 
 
 class KernelAlarm:
@@ -172,10 +177,59 @@ class ReleaseTimer:
         self.close()
 
 
+class SpareLink(Protocol):
+    """A new transport to the same service."""
+
+    core: ClientCore
+
+    def run(self, work: Coroutine[Any, Any, None], /) -> None: ...
+    async def ready(self) -> None: ...
+    def pause(self, seconds: float, /) -> Awaitable[None]: ...
+    async def close(self) -> None: ...
+
+
+def rescue_releases(core: ClientCore, new_link: Callable[[], SpareLink]) -> None:
+    """Send the unfinished lazy releases of a core that was interrupted over a new connection, in the background."""
+    grants = {
+        (release.name, release.token)
+        for group in core.groups.values()
+        for release in (*group.writes.callers(), *group.writes.lazy.values())
+        # A repeated release must not free a reentrant lock that another lock object still uses.
+        if isinstance(release, LazyRelease) and release.token not in group.held
+    }
+
+    async def release_all(link: SpareLink) -> None:
+        try:
+            await link.ready()
+            for name, token in grants:
+                Call(link.core, Nobody(), int(Kind.RELEASE), name, token, lease=BY_HOLDER)
+            until_ms = link.core.clock() + link.core.timeout_ms
+            while link.core.busy and link.core.clock() < until_ms:
+                await link.pause(FAREWELL_LOOK_S)
+        finally:
+            await link.close()
+
+    def rescue() -> None:
+        with contextlib.suppress(HoldfastError):  # The leases will expire.
+            link = new_link()
+            link.run(release_all(link))
+
+    # The releases of a simulated client do not wait, and it must not connect to a real service.
+    if grants and core.may_defer and (thread := start_thread("holdfast releases", rescue)) is not None:
+        _rescuers.add(thread)
+
+
+@at_end
+def _wait_for_rescuers() -> None:
+    for thread in list(_rescuers):
+        thread.join(FAREWELL_S)
+
+
 def _before_fork() -> None:
     """Finish all lazy releases, because a program that becomes a daemon ends the parent without exit handlers."""
     for timer in list(_timers):
         timer.finish_releases()
+    _wait_for_rescuers()
 
 
 def _after_fork() -> None:

@@ -10,7 +10,7 @@ lists and dictionaries being atomic.
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterator
 from functools import partial
 from heapq import heappop, heappush
 from itertools import count
@@ -116,6 +116,8 @@ class AgentCore:
         """The holds by name and token, including those that are being released."""
         self.lost: WeakValueDictionary[tuple[str, int], AgentHold] = WeakValueDictionary()
         """The lost holds, kept so that they can still be released by LockID."""
+        self.breaking: set[tuple[str, int]] = set()
+        """The names and tokens of the lost holds that this client is about to break."""
         self._early: dict[tuple[str, int], Lost] = {}
         self.on_retry: Callable[[str, int], None] = lambda reason, operations: None
         self.on_connection: Callable[[bool], None] = lambda connected: None
@@ -251,6 +253,28 @@ class AgentCore:
             self.release_later(hold.name, hold.token)
         elif hold.refresh_ms < self.wake_ms or hold.deadline_ms < self.wake_ms:
             self.schedule(hold)
+
+    def holds_of(self, name: str, token: int) -> list[AgentHold]:
+        """Return the holds of ``name`` that are not known to be lost. A nonzero ``token`` selects one of them."""
+        holds = [self.held.get((name, token))] if token else [*self.held.values()]
+        return [hold for hold in holds if hold and hold.name == name and hold.state is HELD and not self.closed]
+
+    @contextlib.contextmanager
+    def broken_first(self, holds: list[AgentHold], text: str) -> Iterator[None]:
+        """Notify holds of their loss before the block sends the request that breaks them, and release them after it.
+
+        An earlier release could overtake the request, which would then break the next holder's lock.
+        """
+        keys = [(hold.name, hold.token) for hold in holds]
+        try:
+            self.breaking.update(keys)
+            for hold in holds:
+                hold.lose(Reason.FORCED, text)
+            yield
+        finally:
+            self.breaking.difference_update(keys)
+            for key in keys:
+                self.release_later(*key)
 
     def _note_loss(self, lost: Lost) -> None:
         key = (lost.name, lost.token)

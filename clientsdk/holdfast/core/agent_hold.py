@@ -25,6 +25,7 @@ from holdfast.protocol.limits import WAIT_MS_MAX
 
 from .agent_pool import RETRY_MS, AgentPool, ConnectionLost, NotHeard, Releasing, Step, Way
 from .backend import Backend
+from .call import Nobody
 from .lease import NO_REASON
 from .lock import ASKED, HELD, IDLE, LOST, RELEASING, Listener, SessionOfLocks, State
 from .runtime import Waiter, fail, settle
@@ -54,6 +55,7 @@ class HoldOwner(Backend, Protocol):
     asked: set[AgentHold]
     held: dict[tuple[str, int], AgentHold]
     lost: WeakValueDictionary[tuple[str, int], AgentHold]
+    breaking: set[tuple[str, int]]
     timeout_ms: float
     jumped_ms: float
     is_watched: bool
@@ -84,8 +86,9 @@ class AgentHold:
 
     __slots__ = (
         "__weakref__", "_alive_ms", "_asked_ms", "_id", "_listener", "_look_ms", "_max_hold_ms", "_quiet_ms",
-        "_releases_later", "_waiter", "_way", "core", "deadline_ms", "is_released", "name", "options", "reason",
-        "refresh_ms", "refreshing_ms", "renews", "session", "state", "text", "token", "trace", "ttl_ms", "wait_ms",
+        "_releases_later", "_reserve_ms", "_waiter", "_way", "core", "deadline_ms", "is_released", "name", "options",
+        "reason", "refresh_ms", "refreshing_ms", "renews", "session", "state", "text", "token", "trace", "ttl_ms",
+        "wait_ms",
     )  # fmt: skip
 
     def __init__(
@@ -126,6 +129,8 @@ class AgentHold:
         self._listener: Listener | None = None
         self._waiter: Waiter | None = None
         self._max_hold_ms = 0
+        self._reserve_ms = 0.0
+        """The lease time that the hold tries to have left at any moment."""
         self._id = 0
         """The id of the latest ACQUIRE."""
         self._asked_ms = 0.0
@@ -163,10 +168,8 @@ class AgentHold:
             answer = await core.request(_ACQUIRE, body, asked_ms, left_ms + core.timeout_ms, way)
             if isinstance(answer, bytes):
                 self._granted(number, asked_ms, answer, way)
-                if self.deadline_ms <= core.pool.read_ms and self._id == number:
-                    # The request waited in the socket for longer than the TTL, for example during a reload.
-                    await self._verify(self.token)
-                    self._expire_if_due()
+                if self.deadline_ms <= core.pool.read_ms + self._reserve_ms and self._id == number:
+                    await self._lengthen_grant(self.token)
                 settle(waiter)
                 return
             if isinstance(answer, OutcomeUnknown) and not core.closing:
@@ -186,6 +189,17 @@ class AgentHold:
                 return
             core.on_retry("unanswered", 1)
             number = self._id = core.new_id()
+
+    async def _lengthen_grant(self, token: int) -> None:
+        """Get a later deadline for a grant that has too little time left."""
+        core = self.core
+        if self.deadline_ms <= core.pool.read_ms:
+            # The request waited in the socket for longer than the TTL, for example during a reload.
+            await self._verify(token)
+        if self.state is HELD and self.token == token and 0 < self.deadline_ms - core.clock() <= self._reserve_ms:
+            await self._look(Nobody(), token, LOOK_LIMIT_MS)  # The agent has kept the lock idle, without renewing it.
+        if self.token == token:
+            self._expire_if_due()
 
     def _outlasts_cancel(self, error: OutcomeUnknown) -> bool:
         """Return whether an ACQUIRE that got no response may have had an effect that a CANCEL cannot undo.
@@ -460,7 +474,9 @@ class AgentHold:
         core = self.core
         if self.state is not LOST or core.closing:  # close() releases every lock itself.
             return
-        if self._releases_later:
+        if (self.name, self.token) in core.breaking:
+            pass  # AgentCore.broken_first releases it.
+        elif self._releases_later:
             core.release_later(self.name, self.token)
         else:
             core.start(core.release(self.name, self.token))

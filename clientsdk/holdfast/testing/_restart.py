@@ -52,6 +52,8 @@ class Restarter:
         """The ``on_connection`` callbacks of a client for threads."""
         self._link = next(iter(self._parts(Link)), None)
         """The current link of an asyncio client."""
+        self._link_class = Link if self._link is None else type(self._link)
+        """The class that ``connect`` chose for the client's own address. It depends on ``held_by``."""
 
     def _parts(self, kind: type[T]) -> list[T]:
         return list(dict.fromkeys(part for known in self._origin.parts if isinstance(part := known(), kind)))
@@ -124,7 +126,7 @@ class Restarter:
 
     def _replace_task_link(self, client: Client) -> None:
         origin, old = self._origin, self._current_link()
-        link: Link = Link(*origin.way) if self._make is None else self._make(Link, origin)
+        link: Link = self._link_class(*origin.way) if self._make is None else self._make(Link, origin)
         add_reporter(link, origin.telemetry)
         link.origin, link._listeners = origin, old._listeners
         link.waiter = partial(_first_waiter, link)

@@ -210,6 +210,21 @@ def test_client_of_an_agent_is_cut_off_for_the_simulation_and_returns_afterwards
 
 
 @pytest.mark.long
+async def test_agent_holds_the_locks_of_an_asyncio_client_again_after_a_simulation(real: LocalCluster) -> None:
+    with agent_of(real.url) as url:
+        async with holdfast.connect(url, real.api_key, held_by="agent") as client:
+            lock = client.lock("held by the agent")
+            async with lock:
+                assert lock.held_by == "agent"
+            with Simulation():
+                async with lock:
+                    assert lock.held_by == "client"
+            for each in (lock, client.lock("new")):
+                async with each:
+                    assert each.held_by == "agent"
+
+
+@pytest.mark.long
 def test_agent_started_by_a_test_is_used_and_a_cached_client_follows_each_new_tenant_over_tls() -> None:
     async def take(client: holdfast.Client) -> holdfast.Lock | None:
         return await client.try_lock("a", renew=False)
