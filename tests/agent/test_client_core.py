@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from holdfast.agent.idle import RELEASE_WITHIN_MS
 from holdfast.core.agent_hold import LOOK_LIMIT_MS, AgentHold
 from holdfast.core.lock import HELD, LOST
 from holdfast.errors import LockLost, Unavailable
@@ -163,6 +164,7 @@ def test_close_notifies_the_holder_before_it_releases(program, has_new_agent):
     program.start(program.core.close())
     assert program.losses == [(Reason.RELEASED, True)]
     assert hold.state is LOST
+    program.pass_time(RELEASE_WITHIN_MS)  # The agent's release waits for its next write to the group, or for a recall.
     assert not program.is_held(hold)
 
 
