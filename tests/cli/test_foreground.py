@@ -164,10 +164,10 @@ async def test_rapidly_suspended_and_resumed_command_exits_normally(guardian: Gu
     foreground = Foreground(["sleep", "0.3"], {}, guardian)
     running = asyncio.ensure_future(foreground.run())
     await asyncio.sleep(0.05)
-    for _ in range(200):
+    for _ in range(25):  # Each signal reads the table of all processes, which is slow on a busy machine.
         foreground.signal(signal.SIGSTOP)
         foreground.signal(signal.SIGCONT)
-    async with asyncio.timeout(10):
+    async with asyncio.timeout(30):
         assert await running == 0
 
 

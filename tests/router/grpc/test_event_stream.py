@@ -89,6 +89,8 @@ async def test_idle_stream_sends_heartbeat_comments(monkeypatch: pytest.MonkeyPa
 class Silent:
     """A fake watch that never reports a change."""
 
+    prefix = False
+
     def __init__(self) -> None:
         self.changed: dict[str, LockView] = {}
         self._waiter: asyncio.Future[None] | None = None

@@ -52,6 +52,11 @@ def test_links_have_targets(page: Path) -> None:
         assert not anchor or anchor in anchors(target), link
 
 
+def has_path(paths: list[str], end: str) -> bool:
+    """Return whether one of the paths ends with the components ``end``, which may contain ``*``."""
+    return bool(matching(paths, f"*/{end}")) if "*" in end else any(path.endswith(f"/{end}") for path in paths)
+
+
 def test_files_and_modules_named_in_docs_exist() -> None:
     """A path may start at the root or at any folder, as ``http/server.py`` does."""
     there = [f"/{name(path)}" for path in chain(ROOT.iterdir(), *((ROOT / folder).rglob("*") for folder in FOLDERS))]
@@ -62,8 +67,10 @@ def test_files_and_modules_named_in_docs_exist() -> None:
     for page in PAGES:
         for code in re.findall(r"`([^`\n]+)`", prose(page)):
             paths = re.findall(rf"(?<![\w/.-])(?:{roots})/[\w/.*-]+|(?<![\w/.-])[\w/*-]+\.py\b|^[\w/-]+/$", code)
-            missing += [f"{name(page)}: {path}" for path in paths if not matching(there, f"*/{path.strip('/')}")]
-            if ROOT / "clientsdk" / "languages" in page.parents or matching(there, f"*/{code}"):
+            missing += [f"{name(page)}: {path}" for path in paths if not has_path(there, path.strip("/"))]
+            if "holdfast" not in code:
+                continue
+            if ROOT / "clientsdk" / "languages" in page.parents or has_path(there, code):
                 continue  # In other languages, 'holdfast' is not the Python package; holdfast.go is a file.
             if f'"{code}"' in source:
                 continue  # The name of a span attribute looks like a module.
