@@ -94,15 +94,15 @@ class Silent:
     def __init__(self) -> None:
         self.changed: dict[str, LockView] = {}
         self._waiter: asyncio.Future[None] | None = None
-        self._lives = True
+        self.lives = True
 
     def wait(self, waiter: asyncio.Future[None]) -> None:
         self._waiter = waiter
-        if not self._lives:
+        if not self.lives:
             waiter.set_result(None)
 
     def end(self) -> None:
-        self._lives = False
+        self.lives = False
         if self._waiter is not None and not self._waiter.done():
             self._waiter.set_result(None)
 
