@@ -72,7 +72,7 @@ class BaseLock(Shared[Taker]):
     """
 
     __slots__ = (
-        "__weakref__", "_callbacks", "_granted_ms", "_hold", "_is_lazy", "_is_named", "_link", "_lost",
+        "__weakref__", "_callbacks", "_granted_ms", "_hold", "_is_lazy", "_is_named", "_is_new", "_link", "_lost",
         "_released_by_id", "_wait_ms",
     )  # fmt: skip
 
@@ -91,6 +91,8 @@ class BaseLock(Shared[Taker]):
     ) -> None:
         self._taker = self._others = None
         self.handed_out = self.in_block = self._awaits_release = self._is_lazy = False
+        self._is_new = True
+        """Whether a plain lock has never been asked to acquire, so that it has no earlier state to check or reset."""
         self._link = link
         self._wait_ms = wait_ms
         self._hold = link.hold(link.core, name, ttl_ms, wait_ms, options, session, bool(renew))
@@ -106,8 +108,11 @@ class BaseLock(Shared[Taker]):
         """The time at which the lock was granted, if telemetry is measuring how long it is held."""
 
     def __del__(self) -> None:
-        hold = getattr(self, "_hold", None)
-        if hold is None or hold.state is IDLE or hold.core.closed:
+        try:
+            hold = self._hold
+        except AttributeError:  # __init__ has failed
+            return
+        if hold.state is IDLE or hold.core.closed:
             return
         hold.listen(self)  # keeps this object alive for its callbacks
         if not hold.renews:
@@ -319,6 +324,7 @@ class BaseLock(Shared[Taker]):
 
         :meta private:
         """
+        self._is_new = False
         hold = self._hold
         core = hold.core
         if not core.ready:
@@ -350,15 +356,22 @@ class BaseLock(Shared[Taker]):
                 self._granted_ms = await reporter.sampler.acquire(hold, waiter, listener)
                 reporter.acquired.count += 1
         except BaseException as error:
-            hold.give_up()
-            if reporter is not None:
-                reporter.not_acquired(error)
+            self._withdraw(hold, error)
             raise
         if hold.until_ms <= core.clock():
-            # The lock was granted, and lost again before the caller ran.
-            lost = self._not_held()
-            self.abandon()
-            raise lost
+            raise self._lost_at_once()
+
+    def _withdraw(self, hold: BackendHold, error: BaseException) -> None:
+        """Clean up after an acquire that has failed or was interrupted."""
+        hold.give_up()
+        if self._link.reporter is not None:
+            self._link.reporter.not_acquired(error)
+
+    def _lost_at_once(self) -> LockLost | NotHeld:
+        """Release a lock that was granted and lost again before the caller ran, and return the error to raise."""
+        lost = self._not_held()
+        self.abandon()
+        return lost
 
     def _unused_hold(self) -> BackendHold:
         old = self._hold

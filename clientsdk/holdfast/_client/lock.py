@@ -32,7 +32,7 @@ from holdfast._client.signals import Signal
 from holdfast._util.arguments import Seconds, wait_ms_of_call
 from holdfast.core.lock import IDLE, LOST, RELEASING, SessionOfLocks
 from holdfast.core.session import SessionCore
-from holdfast.errors import AlreadyHeld, HoldfastError, InvalidArgument, LockTimeout
+from holdfast.errors import AlreadyHeld, HoldfastError, InvalidArgument, LockLost, LockTimeout
 from holdfast.protocol.frames import Options, Reason
 
 from .base_lock import BaseLock, LostCallback, without_steal
@@ -221,8 +221,31 @@ class Lock(BaseLock[_Task]):
             SessionLost: If the lock's session has ended.
         """
         as_others = blocking is not None or timeout is not None
+        hold = self._hold
+        core = hold.core
+        if self._is_new and type(self) is Lock and not as_others and core.ready:
+            # This is ``take`` for the usual case. A further coroutine or call is a measurable cost in a busy process.
+            link = self._link
+            task = self._taker = link.current_task()
+            self._is_new = False
+            core.check_acquire(hold.name, hold.options)
+            waiter = link.waiter()
+            try:
+                if link.reporter is None:
+                    hold.acquire(waiter, weakref.proxy(self))
+                    await waiter
+                else:
+                    self._granted_ms = await link.reporter.sampler.acquire(hold, waiter, weakref.proxy(self))
+                    link.reporter.acquired.count += 1
+            except BaseException as error:
+                self._withdraw(hold, error)
+                raise
+            if hold.until_ms <= core.clock():
+                raise self._lost_at_once()
+            self._behind = _behind(task)
+            return self
         wait_ms = wait_ms_of_call(blocking, timeout) if as_others else None
-        if not self._hold.core.ready:
+        if not core.ready:
             self._follow_restart()
             await self._ready(wait_ms)
         try:
@@ -254,13 +277,21 @@ class Lock(BaseLock[_Task]):
             OutcomeUnknown: If no response arrived in time. The release continues in the background.
             Unavailable: If the service could not be reached in time. The release continues in the background.
         """
-        if self._others is None:
+        hold = self._hold
+        if self._others is not None:
+            try:
+                await self._mine().give_up()
+            finally:
+                self._tidy()
+        elif type(self) is Lock and hold.until_ms > hold.core.clock():
+            # This is ``give_up`` for a valid lock, without a coroutine of its own.
+            try:
+                await self._release()
+            except LockLost as loss:
+                self._note_late_loss(loss)
+                raise
+        else:
             await self.give_up()
-            return
-        try:
-            await self._mine().give_up()
-        finally:
-            self._tidy()
 
     async def renew(self) -> None:
         """Renew the lease now. This is only needed for a lock that was created with ``renew=False``.

@@ -57,9 +57,11 @@ def is_lazy(release: Release) -> bool:
 
 def ttl_ms_of(ttl: Seconds) -> int:
     """Convert a TTL between 0.1 s and 24 h to integer milliseconds."""
-    # The fast path, which nearly every lock takes.
-    if (type(ttl) is float or type(ttl) is int) and _TTL_S_MIN <= ttl < 1000:
-        return round(ttl * 1000)
+    # The fast paths, which nearly every lock takes.
+    if type(ttl) is int and 0 < ttl < 1000:
+        return ttl * 1000
+    if type(ttl) is float and _TTL_S_MIN <= ttl < 1000.0:
+        return round(ttl * 1000.0)
     seconds = _seconds_of(ttl, "ttl", _TTL_S_MIN, _TTL_S_MAX)
     if seconds >= 1000 and seconds % 1000 == 0 and seconds % 3600 and not isinstance(ttl, timedelta):
         warn(
