@@ -35,7 +35,7 @@ COMPILED = {
     """,
     "router/holdfast_router": """
         admission/limiter admission/priority
-        dispatch/group dispatch/groups dispatch/queues dispatch/records
+        dispatch/group dispatch/groups dispatch/pacing dispatch/queues dispatch/records
         sdk/connection sdk/requests
     """,
 }

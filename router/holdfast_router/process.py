@@ -396,6 +396,7 @@ class Router:
     def _on_events(self, group: int, body: bytes) -> None:
         # Deliver responses first, because a client must know its ticket before it receives the grant.
         self._groups.settle(group)
+        self._groups.contended(group)
         events = self._routes.tell(group, body)
         if self.tracer.waiting:
             self.tracer.on_events(group, events)

@@ -56,6 +56,9 @@ class GroupDispatch:
         """The group's level (the version of its state format), as last reported by its leader."""
         self._writes, self._reads = SendQueue(group), SendQueue(group)
         self.send_queues = {_OPS: self._writes, _READ: self._reads}
+        self.pacer = self._writes.pacer
+        self.is_delaying = False
+        """Whether the last :meth:`turn` delayed writes. They need another turn at ``pacer.send_by``."""
         self.breaker = Breaker()
         self._budget = ResendBudget()
         self._in_flight: dict[int, InFlight] = {}
@@ -233,13 +236,17 @@ class GroupDispatch:
     def turn(self, now: float) -> None:
         """Create as many group requests as the limits allow."""
         self._now = now
+        self.is_delaying = False
         if not self.leader or not self.unanswered or now < self._retry_at:
             return
         if self._probing:
             self._probe(now)
             return
         # Only writes wait for each other, because reads need no log entry.
-        while not self._writes.is_collecting(now) and (batches := self._writes.gather()):
+        while not self._writes.is_collecting(now):
+            self.is_delaying = self._writes.is_delaying(now)
+            if self.is_delaying or not (batches := self._writes.gather()):
+                break
             self._send(_OPS, batches, now)
         while batches := self._reads.gather():
             self._send(_READ, batches, now)

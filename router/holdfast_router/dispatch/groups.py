@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Iterable, Mapping
+from math import inf
 from typing import Final
 
 from holdfast.protocol.errors import Code
@@ -52,6 +53,10 @@ class Groups:
         self._expiry: asyncio.TimerHandle | None = None
         self._busy: dict[GroupDispatch, None] = {}
         """The groups that may have a batch without an outcome. The expiry timer visits only these."""
+        self._delaying: dict[GroupDispatch, None] = {}
+        """The groups that delay writes. All delays end with the earliest, so that a node wakes once for them."""
+        self._delay: asyncio.TimerHandle | None = None
+        self._delay_ends = inf
         self._stalled: set[GroupDispatch] = set()
         self.has_stalled = False
         """Whether any lock group is stalled. The value may be ``EXPIRE_EVERY_S`` old."""
@@ -174,6 +179,12 @@ class Groups:
             self._looked(*dispatch.looked.popitem())
         self._wake(dispatch)
 
+    def contended(self, group: int) -> None:
+        """Record that a group has sent events, such as grants to waiting clients."""
+        dispatch = self._dispatches.get(group)
+        if dispatch is not None:
+            dispatch.pacer.contended(self._loop.time())
+
     def refused(self, group: int, request: int, refusal: Refusal) -> None:
         dispatch = self._dispatches.get(group)
         if dispatch is not None:
@@ -206,6 +217,8 @@ class Groups:
         for dispatch in due:
             if dispatch.unanswered:
                 dispatch.turn(now)
+                if dispatch.is_delaying:
+                    self._resume_later(dispatch, now)
             while dispatch.group_requests:
                 group_requests, dispatch.group_requests = dispatch.group_requests, []
                 for group_request in group_requests:
@@ -216,6 +229,21 @@ class Groups:
                         node.send(group_request.kind, dispatch.group, group_request.request, group_request.body)
             if dispatch.outcomes:
                 self._deliver_all(dispatch)
+
+    def _resume_later(self, dispatch: GroupDispatch, now: float) -> None:
+        self._delaying[dispatch] = None
+        if dispatch.pacer.send_by < self._delay_ends:
+            if self._delay is not None:
+                self._delay.cancel()
+            self._delay_ends = dispatch.pacer.send_by
+            self._delay = self._loop.call_later(self._delay_ends - now, self._resume)
+
+    def _resume(self) -> None:
+        self._delay, self._delay_ends = None, inf
+        delaying, self._delaying = self._delaying, {}
+        for dispatch in delaying:
+            dispatch.pacer.hurry()
+            self._wake(dispatch)
 
     def _expire(self) -> None:
         """Fail the batches that are past their deadline. This runs on a timer while any group is busy."""
@@ -244,3 +272,5 @@ class Groups:
     def close(self) -> None:
         if self._expiry is not None:
             self._expiry.cancel()
+        if self._delay is not None:
+            self._delay.cancel()

@@ -18,6 +18,7 @@ from holdfast.protocol.limits import (
 )
 from holdfast.protocol.messages import Refusal
 
+from .pacing import Pacer
 from .records import PendingBatch, Sample
 
 PRIORITY_SHARE: Final = 3
@@ -51,6 +52,7 @@ class SendQueue:
         """The number of operations that priority batches have sent beyond their share, counted since both queues became
         non-empty."""
         self.limit = ConcurrencyLimit()
+        self.pacer = Pacer()
         self.requests_in_flight = 0
         self.latest: Sample | None = None
         """The latest request, until it ends. Only this request holds back the next one."""
@@ -80,10 +82,13 @@ class SendQueue:
 
     def push(self, batch: PendingBatch) -> None:
         """Queue a batch. Call :meth:`refusal` first, because this method enforces no limit."""
+        interval_s = min(batch.interval_s, batch.deadline - batch.arrived)  # A short deadline also limits the delay.
+        self.pacer.queued(batch.arrived, interval_s, self.limit.round_trip_s, is_first=not self.operations)
         self._queue_for(batch).push(batch)
 
     def put_back(self, batch: PendingBatch) -> None:
         """Return a sent batch to the front of its queue. See :meth:`FairQueue.put_back` for the order of calls."""
+        self.pacer.hurry()
         self._queue_for(batch).put_back(batch)
 
     def _queue_for(self, batch: PendingBatch) -> FairQueue:
@@ -116,6 +121,14 @@ class SendQueue:
             and limit.in_flight + self.operations < SMALL
             and limit.unloaded_s <= NEAR_S
             and now - latest.at < COLLECT_S_MAX
+        )
+
+    def is_delaying(self, now: float) -> bool:
+        """Return whether the queued batches should wait for further batches, until ``pacer.send_by`` (ADR 8)."""
+        limit = self.limit
+        return (
+            self.pacer.is_delaying(now, limit.round_trip_s - limit.unloaded_s)
+            and 0 < self.operations < SMALL - limit.in_flight
         )
 
     def gather(self, batches_max: int = BATCHES_PER_GROUP_REQUEST_MAX) -> list[PendingBatch]:

@@ -50,6 +50,8 @@ class PendingBatch:
         Such batches are sent first and are not rejected because of load.
         """
         self.arrived = arrived
+        self.interval_s = 0.0
+        """The usual interval between the caller's writes, or 0 if the batch must not be delayed (:mod:`.pacing`)."""
         self.sends = 0
         """The number of times that the batch was sent."""
         self.copies = 0

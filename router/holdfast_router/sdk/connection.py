@@ -15,6 +15,7 @@ from holdfast.protocol.tenants import Principal
 
 from ..admission.meters import KeyMeter
 from ..admission.priority import PriorityRequest
+from ..dispatch.pacing import Arrivals
 from ..dispatch.records import PendingBatch
 
 OUTSTANDING_MAX = 256
@@ -54,6 +55,7 @@ class ClientConnection:
         "penalized",
         "principal",
         "retry_abuse",
+        "writes",
     )
 
     def __init__(self, connection: Connection) -> None:
@@ -71,6 +73,7 @@ class ClientConnection:
         """The usage meter of the caller's API key, set by the handshake. The router's own requests are counted
         elsewhere."""
         self.outstanding = 0
+        self.writes = Arrivals(0.0)
         self.admitted: dict[int, int] = {}
         """The number of operations in flight that the rate limiter has admitted, by group."""
         self.budgeted: dict[PendingBatch, tuple[PriorityRequest, OperationBatch]] = {}

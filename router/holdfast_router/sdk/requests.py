@@ -69,6 +69,8 @@ report an unknown outcome."""
 
 _WITHDRAW: Final = int(Kind.WITHDRAW)
 _NOTING: Final = bytes([Kind.KEEPALIVE, Kind.SEAL])
+_DELAYABLE: Final = bytes([Kind.ACQUIRE, Kind.RELEASE])
+"""The only operations that a busy group may delay. Keepalives and renewals are not among them."""
 _CLAIM: Final = int(Kind.CLAIM)
 _CANCEL: Final = int(Kind.CANCEL)
 _REGISTER: Final = bytes([Kind.REGISTER])
@@ -321,6 +323,9 @@ class Requests:
             meter.reads += batch.operations
         else:
             meter.writes += batch.operations
+            caller.writes.add(batch.arrived)
+            if not kinds.translate(None, _DELAYABLE):
+                batch.interval_s = caller.writes.interval_s
         if batch.kind == _READ and kinds.translate(None, LOOKING_AT_MANY) != kinds:
             batch.looks = kinds
         if decoded.options and _CLAIM in kinds and not batch.is_unpaid:

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import asyncio
+from types import SimpleNamespace
+
 import msgspec
 import pytest
 from hypothesis import given
@@ -13,6 +16,8 @@ from holdfast.protocol.frames import Answers, Kind, Status, decode_raw_list, enc
 from holdfast.protocol.limits import BATCHES_PER_GROUP_REQUEST_MAX, GROUP_REQUEST_BYTES_MAX
 from holdfast.protocol.messages import GroupRole, Msg, Refusal, decode_group_request_body
 from holdfast_router.dispatch.group import FLOOR, PROBE_S_MIN, PUT_OFF_ROWS, SILENT_S, GroupDispatch
+from holdfast_router.dispatch.groups import Groups
+from holdfast_router.dispatch.pacing import DELAY_S_MAX
 from holdfast_router.dispatch.queues import (
     COLLECT_S_MAX,
     LIMIT_MAX,
@@ -717,3 +722,83 @@ def test_lost_response_does_not_delay_writes_after_a_later_response() -> None:
         dispatch.submit(batch())
         (request,) = sent(dispatch, at)
         answer(dispatch, request, at + 0.001)
+
+
+def write(at: float, interval_s: float, *, operations: int = 1, time_left_s: float = 5.0) -> PendingBatch:
+    made = batch(arrived=at, deadline=at + time_left_s, operations=operations)
+    made.interval_s = interval_s
+    return made
+
+
+def loaded(every_s: float = 0.001, round_trip_s: float = 0.003) -> GroupDispatch:
+    """Return a group with an unloaded round trip of 1 ms that has received a write every ``every_s`` until time 10."""
+    dispatch = led()
+    dispatch.submit(batch())
+    answer(dispatch, *sent(dispatch), now=0.001)
+    for left in range(200, 0, -1):
+        at = 10 - left * every_s
+        dispatch.submit(write(at, 0.0))
+        answer(dispatch, *sent(dispatch, at), now=at + round_trip_s)
+    return dispatch
+
+
+@pytest.mark.parametrize(("interval_s", "delay_s"), [(0.032, 0.004), (60.0, DELAY_S_MAX)])
+def test_busy_group_delays_writes_until_the_patience_of_the_first_ends(interval_s, delay_s) -> None:
+    dispatch = loaded()
+    for at in (10.0, 10.001, 10 + delay_s - 0.0001):
+        dispatch.submit(write(at, interval_s))
+        assert sent(dispatch, at) == []
+        assert dispatch.is_delaying
+        assert dispatch.pacer.send_by == pytest.approx(10 + delay_s)
+    assert [count_of(request) for request in sent(dispatch, dispatch.pacer.send_by)] == [3]
+    assert not dispatch.is_delaying
+
+
+@pytest.mark.parametrize(
+    "urgent",
+    [
+        pytest.param({"interval_s": 0.0}, id="keepalive"),
+        pytest.param({"interval_s": 0.01}, id="caller limited by the round trip"),
+        pytest.param({"interval_s": 1.0, "time_left_s": 0.01}, id="short deadline"),
+        pytest.param({"interval_s": 1.0, "operations": SMALL}, id="large batch"),
+    ],
+)
+def test_write_that_must_not_wait_ends_the_delay_of_the_queue(urgent) -> None:
+    dispatch = loaded()
+    dispatch.submit(write(10.0, 1.0))
+    assert sent(dispatch, 10.0) == []
+    dispatch.submit(write(10.001, **urgent))
+    assert [count_of(request) for request in sent(dispatch, 10.001)] == [2]
+
+
+@pytest.mark.parametrize(("every_s", "round_trip_s"), [(0.01, 0.02), (0.001, 0.001)], ids=["few writes", "no queueing"])
+def test_group_that_is_not_busy_delays_nothing(every_s, round_trip_s) -> None:
+    dispatch = loaded(every_s, round_trip_s)
+    dispatch.submit(write(10.0, 1.0))
+    assert len(sent(dispatch, 10.0)) == 1
+
+
+def test_group_with_recent_hand_off_delays_nothing() -> None:
+    dispatch = loaded()
+    dispatch.pacer.contended(9.5)
+    dispatch.submit(write(10.0, 1.0))
+    assert len(sent(dispatch, 10.0)) == 1
+
+
+async def test_delayed_write_is_sent_by_its_own_timer(monkeypatch) -> None:
+    timers, requests = [], []
+    loop = asyncio.get_running_loop()
+    groups = Groups(lambda *_: None)
+    groups.start({1: SimpleNamespace(send=lambda *message: requests.append(message))}, lambda *_: None)
+    groups._dispatches[7] = loaded()
+    with monkeypatch.context() as patched:
+        patched.setattr(loop, "time", lambda: 10.0)
+        patched.setattr(loop, "call_later", lambda *timer: timers.append(timer))
+        groups.submit(7, write(10.0, 1.0))
+        await asyncio.sleep(0)
+        assert requests == []
+        delay_s, resume = min(timers, key=lambda timer: timer[0])
+        assert delay_s == pytest.approx(DELAY_S_MAX)
+        resume()  # A timer may fire slightly before its time.
+        await asyncio.sleep(0)
+    assert len(requests) == 1

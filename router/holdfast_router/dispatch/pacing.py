@@ -1,0 +1,73 @@
+"""Sans-io rules for briefly delaying the small writes of many connections, so that they share a log entry (ADR 8)."""
+
+from __future__ import annotations
+
+from math import inf
+from typing import Final
+
+DELAY_S_MAX: Final = 0.006
+DELAY_PART: Final = 1 / 8
+"""The longest delay of a write, as a fraction of the usual interval between the writes of its connection."""
+BUSY_INTERVAL_S: Final = 0.004
+"""The longest mean interval between the writes to a group at which the group counts as busy."""
+CONTENDED_S: Final = 1.0
+"""How long after an event for a client a group delays nothing."""
+
+_INTERVAL_S_MAX: Final = 0.1
+"""The limit on a measured interval. It keeps the mean from staying high for long after an idle period."""
+_SMOOTHING: Final = 1 / 16
+
+
+class Arrivals:
+    """The smoothed interval between the writes of a connection, or between the writes to a group."""
+
+    def __init__(self, interval_s: float) -> None:
+        self.interval_s = interval_s
+        self._last_at = -inf
+
+    def add(self, now: float) -> None:
+        """Record a write."""
+        interval_s = min(max(now - self._last_at, 0.0), _INTERVAL_S_MAX)
+        self.interval_s += (interval_s - self.interval_s) * _SMOOTHING
+        self._last_at = now
+
+
+class Pacer:
+    """Decides until when the queued writes of one group may wait for further writes."""
+
+    def __init__(self) -> None:
+        self.send_by = 0.0
+        """The earliest time at which the patience of a queued write ends."""
+        self._arrivals = Arrivals(_INTERVAL_S_MAX)
+        self._contended_until = -inf
+
+    def queued(self, now: float, interval_s: float, round_trip_s: float, *, is_first: bool) -> None:
+        """Record a new write of a connection that writes every ``interval_s``.
+
+        ``is_first`` is true if no other write is queued.
+        """
+        self._arrivals.add(now)
+        patience_s = interval_s * DELAY_PART
+        # A connection that writes more often than this is limited by the round trip, so a delay would slow it down.
+        patience_s = min(patience_s, DELAY_S_MAX) if patience_s >= round_trip_s else 0.0
+        if is_first or now + patience_s < self.send_by:
+            self.send_by = now + patience_s
+
+    def hurry(self) -> None:
+        """End the delay of the writes that are queued now."""
+        self.send_by = -inf
+
+    def contended(self, now: float) -> None:
+        """Record that clients wait for locks in this group. A delay would slow down every hand-off."""
+        self._contended_until = now + CONTENDED_S
+
+    def is_delaying(self, now: float, queueing_s: float) -> bool:
+        """Return whether the queued writes should wait.
+
+        ``queueing_s`` is the time by which the group's round trip exceeds its unloaded round trip.
+        """
+        return (
+            now < self.send_by
+            and self._arrivals.interval_s <= min(BUSY_INTERVAL_S, 2 * queueing_s)
+            and now >= self._contended_until
+        )
