@@ -8,6 +8,8 @@ from typing import Final
 DELAY_S_MAX: Final = 0.006
 DELAY_PART: Final = 1 / 8
 """The longest delay of a write, as a fraction of the usual interval between the writes of its connection."""
+ROUND_TRIPS_MIN: Final = 6
+"""A connection with fewer round trips than this between its writes is limited by the round trip, and is not delayed."""
 BUSY_INTERVAL_S: Final = 0.004
 """The longest mean interval between the writes to a group at which the group counts as busy."""
 CONTENDED_S: Final = 1.0
@@ -47,9 +49,8 @@ class Pacer:
         ``is_first`` is true if no other write is queued.
         """
         self._arrivals.add(now)
-        patience_s = interval_s * DELAY_PART
-        # A connection that writes more often than this is limited by the round trip, so a delay would slow it down.
-        patience_s = min(patience_s, DELAY_S_MAX) if patience_s >= round_trip_s else 0.0
+        is_patient = interval_s >= ROUND_TRIPS_MIN * round_trip_s
+        patience_s = min(interval_s * DELAY_PART, DELAY_S_MAX) if is_patient else 0.0
         if is_first or now + patience_s < self.send_by:
             self.send_by = now + patience_s
 
