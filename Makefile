@@ -44,7 +44,7 @@ unexport PYTHONDONTWRITEBYTECODE
 # Everything else, including the programs in .venv/bin, runs the source files.
 COMPILED := PYTHONPATH="$(CURDIR)/.venv/compiled-packages"
 .venv/compiled: .venv/serves setup.py $(shell find clientsdk/holdfast shard/holdfast_shard router/holdfast_router -type f ! -path '*/__pycache__/*')
-	@echo "Compiling Holdfast (about three minutes, repeated when the source changes) ..."
+	@echo "Compiling Holdfast (several minutes, repeated when the source changes) ..."
 	@touch .venv/compiling
 	@$(BIN)/pip install --quiet --disable-pip-version-check --no-deps --upgrade --target .venv/compiled-packages .
 	@ls .venv/compiled-packages/*__mypyc.* >/dev/null 2>&1 || echo "Holdfast was not compiled and will use more CPU. Check that a C compiler is installed. For details, run: $(BIN)/pip wheel -v --no-deps -w dist ."
