@@ -69,6 +69,28 @@ print(len(turns))
     assert await output_at(service.url, program) == "0"
 
 
+async def test_finished_calls_are_freed_without_the_garbage_collector(service: Service) -> None:
+    program = f"""{WITHOUT_TIMERS}
+import gc
+gc.disable()
+cycles(count=50)
+print(sum(isinstance(each, blocking.BlockingCall) for each in gc.get_objects()) < 10)
+"""
+    assert await output_at(service.url, program) == "True"
+
+
+async def test_timer_of_a_lazy_release_is_cleared_before_the_release_is_written(service: Service) -> None:
+    program = f"""{WITHOUT_TIMERS}
+cycles()
+timers, flush = set(), blocking.BlockingLink._flush
+blocking.BlockingLink._flush = lambda link, *rest: (timers.add(link._release_timer.due_ms), flush(link, *rest))
+for _ in range(5):
+    client.lock("a", release="lazy").acquire().release()
+print(*timers)
+"""
+    assert await output_at(service.url, program) == "inf"
+
+
 @pytest.mark.parametrize("system", SYSTEMS)
 async def test_loss_is_reported_after_calls_have_ended_in_any_way(service: Service, system: str) -> None:
     skip_unless_available(system)

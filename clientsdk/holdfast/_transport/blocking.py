@@ -96,6 +96,8 @@ class BlockingLink(Connector):
         """The time at which the sleeping listener will wake up, or 0 if no listener is sleeping."""
         self._kept_until_ms = 0.0
         """The time at which the sleeping keeper will wake up, or 0 if it need not be woken for an earlier timer."""
+        self._needs_keeper = False
+        """Whether the keeper on standby has to take a turn when it wakes up. A changed timer alone requires none."""
         self._due_ms = inf
         self._release_timer = ReleaseTimer(self.core, self._turn, self.run, self.pause)
         self._has_to_flush = False
@@ -264,15 +266,18 @@ class BlockingLink(Connector):
             elif self._has_to_flush:
                 self._has_to_flush = False
                 self.core.flush()
-            elif self._connection is not None and self._connection.outbox:
-                if self._attending is not None and not self._attending.is_over and self._standby is not None:
-                    self._standby.watch(False)  # First, because the response may arrive before this thread runs again.
-                self._flush(self._connection)
             else:
+                # Write last, because on a busy machine this thread may not run again for many milliseconds. Neither the
+                # timer of a release that has left nor the response must wake another thread meanwhile.
                 if self.core.deferred or self._release_timer.due_ms != inf:
                     self._release_timer.update()
-                if not self._has_to_flush:
+                    if self._has_to_flush:
+                        continue
+                if self._connection is None or not self._connection.outbox:
                     break
+                if self._attending is not None and not self._attending.is_over and self._standby is not None:
+                    self._standby.watch(False)
+                self._flush(self._connection)
         if self._wanted and self._connection is None and not self._is_dialing:
             self._dial_anew()
         if self._standby is not None:
@@ -545,6 +550,7 @@ class BlockingLink(Connector):
 
     def soon(self, callback: Callable[[], object]) -> None:
         self._inbox.append(callback)
+        self._needs_keeper = True
         if self._standby is None or self._keeper is None:  # A keeper on standby takes a turn beside any listener.
             self._alarm.sound()
         self._wake_keeper()
@@ -596,10 +602,11 @@ class BlockingLink(Connector):
             self._kept_until_ms = inf  # First, so that a turn which sets an earlier timer meanwhile wakes this thread.
             now_ms = self._clock_ms()
             until_ms = self._kept_until_ms = min(self._due_ms, now_ms + DOZE_S * 1000)
-            is_woken = standby.wait(max(until_ms - now_ms, 0.0))
+            is_ready = standby.wait(max(until_ms - now_ms, 0.0))
             self._kept_until_ms = 0.0
-            if self._closed.is_set() or not (is_woken or self._due_ms <= self._clock_ms()):
+            if self._closed.is_set() or not (is_ready or self._needs_keeper or self._due_ms <= self._clock_ms()):
                 continue
+            self._needs_keeper = False  # Before the turn, which runs every callback that was queued until now.
             with contextlib.suppress(OutcomeUnknown):  # A turn was interrupted meanwhile.
                 self._turn(self._stand_in)
             if self._listener:

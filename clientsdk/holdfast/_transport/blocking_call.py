@@ -91,7 +91,9 @@ class BlockingCall(Generic[T]):
             waiter.resume_when_done(self)
             return
         self.is_over = True
-        self.ring()
+        self.awaits = None  # The waiter refers to this call. A cycle would keep both until the garbage collector runs.
+        if self._bell is not None:
+            ring(self._bell)
         if self._on_end is not None:
             self._on_end()
         if self._error is not None and not _is_own(self._error):
@@ -115,11 +117,11 @@ class BlockingCall(Generic[T]):
             ring(self._bell)
 
     def result(self) -> T:
+        if self._error is None:
+            return self._result
         if isinstance(self._error, asyncio.CancelledError):
             raise ClientClosed("the client was closed")
-        if self._error is not None:
-            raise self._error
-        return self._result
+        raise self._error
 
 
 def _is_own(error: BaseException) -> bool:

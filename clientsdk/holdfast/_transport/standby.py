@@ -82,11 +82,11 @@ class Standby:
         self._events = 0
 
     def wait(self, wait_ms: float) -> bool:
-        """Sleep for at most ``wait_ms``, and return whether the alarm or the connection ended the sleep."""
+        """Sleep for at most ``wait_ms``, or until the alarm sounds, and return whether the connection is ready."""
         alarmed, is_ready = self.alarm.wait(self._descriptor, wait_ms)
         if alarmed:
             self.alarm.clear()
-        return alarmed or is_ready
+        return is_ready
 
     def attach(self, line: int) -> None:
         """Add the descriptor of a new connection. It does not wake the keeper until :meth:`watch` is called."""

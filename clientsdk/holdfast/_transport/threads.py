@@ -30,7 +30,7 @@ START_S: Final = 0.1
 log = logging.getLogger("holdfast")
 
 _SIGNALS: Final = [
-    getattr(signal, name)
+    int(getattr(signal, name))
     for name in (
         *("SIGINT", "SIGTERM", "SIGHUP", "SIGQUIT", "SIGALRM", "SIGVTALRM", "SIGPROF", "SIGUSR1", "SIGUSR2", "SIGCHLD"),
         *("SIGCONT", "SIGTSTP", "SIGWINCH", "SIGPIPE", "SIGXCPU"),
@@ -38,7 +38,7 @@ _SIGNALS: Final = [
     if hasattr(signal, name)
 ]
 """The signals for which programs commonly install handlers."""
-_BLOCK, _UNBLOCK, _SET = (getattr(signal, name, 0) for name in ("SIG_BLOCK", "SIG_UNBLOCK", "SIG_SETMASK"))
+_BLOCK, _UNBLOCK, _SET = (int(getattr(signal, name, 0)) for name in ("SIG_BLOCK", "SIG_UNBLOCK", "SIG_SETMASK"))
 # ``signal.pthread_sigmask`` converts each returned signal to an enum, which would take a tenth of a lock call's time.
 _mask: Final = getattr(_signal, "pthread_sigmask", None) or (lambda how, signals: ())
 _CAN_BLOCK: Final = sys.platform == "linux" and hasattr(signal, "pthread_sigmask")
@@ -70,8 +70,10 @@ def signals_can_be_blocked(now_ms: float) -> bool:
         blocks = set(_mask(_BLOCK, ()))
         if not blocks.issuperset(_SIGNALS):  # Otherwise this is a signal handler that runs inside block_signals.
             _Main.blocks = blocks
-        with contextlib.suppress(OSError):
+        try:
             _Main.is_alone = os.stat(_TASKS).st_nlink - 2 == 1 + len(_ours) or not _others()
+        except OSError:
+            pass  # Without /proc, the previous result stands.
     return _Main.is_alone
 
 
