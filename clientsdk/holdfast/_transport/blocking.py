@@ -271,13 +271,12 @@ class BlockingLink(Connector):
                 # timer of a release that has left nor the response must wake another thread meanwhile.
                 if self.core.deferred or self._release_timer.due_ms != inf:
                     self._release_timer.update()
-                    if self._has_to_flush:
-                        continue
-                if self._connection is None or not self._connection.outbox:
+                if self._connection is not None and self._connection.outbox:
+                    if self._attending is not None and not self._attending.is_over and self._standby is not None:
+                        self._standby.watch(False)
+                    self._flush(self._connection)
+                elif not self._has_to_flush:
                     break
-                if self._attending is not None and not self._attending.is_over and self._standby is not None:
-                    self._standby.watch(False)
-                self._flush(self._connection)
         if self._wanted and self._connection is None and not self._is_dialing:
             self._dial_anew()
         if self._standby is not None:
