@@ -201,11 +201,21 @@ class Parts:
         return await ask(self.core, Kind.SEAL, "", client, options, group=group, ttl_ms=self.key.ttl_ms, lease=lease)
 
     async def read(self, group: GroupClient) -> Answer:
-        return await ask(self.core, Kind.HOLDS, "", AS_PART, Options(session=self.key.reference), group=group)
+        return await self._read(group, self.key.reference)
 
     async def read_any(self, group: GroupClient) -> Answer:
         """Read the part that has the session's id in this group, whether or not it is sealed."""
-        return await ask(self.core, Kind.HOLDS, "", AS_PART, Options(session=self.key.session), group=group)
+        return await self._read(group, self.key.session)
+
+    async def _read(self, group: GroupClient, session: bytes) -> Answer:
+        """Read a part. A group that was down while the others reached level 5 counts as down until it is upgraded."""
+        answer = await ask(self.core, Kind.HOLDS, "", AS_PART, Options(session=session), group=group)
+        if answer.status == Status.OK:
+            try:
+                msgspec.convert(answer.detail, PartView)
+            except msgspec.ValidationError:
+                raise Unavailable(f"shard group {group.number} is below level 5: run 'holdfast upgrade'") from None
+        return answer
 
     async def survey(self, after: Responses | None = None, *, insist: bool = False) -> Survey:
         """Read the notes of all reachable parts, or of those that responded in ``after``.
