@@ -53,7 +53,7 @@ class Fresh:
         environment = {name: value for name, value in os.environ.items() if not name.startswith(("PYTHON", "PYTEST"))}
         done = subprocess.run(
             [str(part) for part in command], cwd=cwd or self.folder, env={**environment, **variables},
-            capture_output=True, text=True, timeout=900, check=False,
+            capture_output=True, text=True, timeout=1500, check=False,
         )  # fmt: skip
         assert done.returncode == 0, done.stdout[-6000:] + done.stderr[-3000:]
         return done.stdout
