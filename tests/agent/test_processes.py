@@ -179,6 +179,7 @@ def test_reload_keeps_locks_and_queue_positions(agent_that_reloads: RunningAgent
     assert decode_held(later.answer(asked_later)).token > second
 
 
+@pytest.mark.long
 def test_idle_lock_can_be_acquired_after_a_reload(agent_that_reloads: RunningAgent, name: str) -> None:
     """The agent grants it itself only if the reload was quick, and otherwise returns it to the service first."""
     agent = agent_that_reloads
@@ -194,6 +195,7 @@ def test_idle_lock_can_be_acquired_after_a_reload(agent_that_reloads: RunningAge
     assert (key["granted"], key["idle"]) == (3, 0)
 
 
+@pytest.mark.long
 def test_process_exit_during_reload_is_detected(agent_that_reloads: RunningAgent, name: str) -> None:
     agent = agent_that_reloads
     client = agent.client()
@@ -309,6 +311,7 @@ def test_invalid_options_are_reported(service: LocalCluster, arguments: tuple[st
     assert told in done.stderr
 
 
+@pytest.mark.long
 def test_uvloop_need_not_be_installed(service: LocalCluster, tmp_path: Path, name: str) -> None:
     (tmp_path / "uvloop.py").write_text("raise ModuleNotFoundError")
     path = os.pathsep.join([str(tmp_path), os.environ.get("PYTHONPATH", "")])
@@ -335,6 +338,7 @@ def test_agent_listens_on_socket_from_holdfast_url(service: LocalCluster, tmp_pa
         process.terminate()
 
 
+@pytest.mark.long
 def test_agent_accepts_a_listening_socket_from_systemd(service: LocalCluster, tmp_path: Path, name: str) -> None:
     """A client that connects while no agent is running waits for the next one."""
     path = tmp_path / "passed.sock"

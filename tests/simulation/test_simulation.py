@@ -69,6 +69,7 @@ def test_search_resumes_after_the_last_seed_and_reports_the_states_it_reached() 
         saved.unlink(missing_ok=True)
 
 
+@pytest.mark.long
 def test_run_continues_until_it_has_made_the_minimum_number_of_calls() -> None:
     whole = make_plan(28)
     plan = replace(whole, clients=whole.clients[:1], faults=(), operations_min=0)

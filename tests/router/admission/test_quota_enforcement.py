@@ -77,6 +77,7 @@ async def drained(sdk: Sdk, group: int, client: int) -> None:
         pass
 
 
+@pytest.mark.long
 async def test_throttled_request_reports_quota_limit_and_retry_after(service: Service) -> None:
     sdk, group, client = await opened(service)
     before = await status(service)
@@ -137,6 +138,7 @@ async def test_admin_requests_are_charged_but_served_when_rate_is_exhausted(serv
     assert sdk.refusal.retry_after_ms > 500, "the overdraft must be repaid first"
 
 
+@pytest.mark.long
 async def test_watch_costs_as_much_as_read(service: Service) -> None:
     sdk, group, client = await opened(service)
     await drained(sdk, group, client)

@@ -316,6 +316,7 @@ async def test_compressed_request_is_rejected(service: LocalCluster) -> None:
     assert answer.status == grpc.StatusCode.UNIMPLEMENTED
 
 
+@pytest.mark.long
 async def test_concurrent_calls_per_connection_are_limited(front: StubServer, near: Any) -> None:
     """Calls above the limit wait on the client side until others have ended."""
     api = Api(near, TENANT_KEY)

@@ -34,11 +34,12 @@ PROJECT = Path(__file__).parent / "project"
     ("fixture", "is_configured", "arguments"),
     [
         ("holdfast_sync_sim", True, []),
-        pytest.param("holdfast_sim", False, [], marks=pytest.mark.long),
-        pytest.param("holdfast_tenant", True, [], marks=pytest.mark.long),
-        pytest.param("holdfast_tenant", False, ["-p", "xdist", "-n", "1"], marks=pytest.mark.long),
+        ("holdfast_sim", False, []),
+        ("holdfast_tenant", True, []),
+        ("holdfast_tenant", False, ["-p", "xdist", "-n", "1"]),
     ],
 )
+@pytest.mark.long
 def test_module_level_clients_are_reset_and_reach_no_real_cluster(
     tmp_path: Path, trap: Trap, fixture: str, is_configured: bool, arguments: list[str]
 ) -> None:
@@ -62,6 +63,7 @@ def test_without_a_fixture():
 """
 
 
+@pytest.mark.long
 def test_isolating_all_tests_blocks_connections_from_a_test_without_a_fixture(tmp_path: Path, trap: Trap) -> None:
     (tmp_path / "conftest.py").write_text("import holdfast.sync\nclient = holdfast.sync.connect()")
     (tmp_path / "test_it.py").write_text(FORGETFUL)

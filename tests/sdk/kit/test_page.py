@@ -55,7 +55,8 @@ def python(directory: Path, *arguments: str) -> subprocess.CompletedProcess[str]
     )
 
 
-@pytest.mark.parametrize("workers", [0, pytest.param(2, marks=pytest.mark.long)])
+@pytest.mark.parametrize("workers", [0, 2])
+@pytest.mark.long
 def test_documented_examples_pass_and_leave_no_process(tmp_path: Path, workers: int) -> None:
     for program in re.findall(r"^```python\n(.*?)^```", PAGE.read_text(), re.MULTILINE | re.DOTALL):
         (tmp_path / program.splitlines()[0].removeprefix("# ")).write_text(program)

@@ -34,7 +34,11 @@ class CheckedWorld(World):
 
 @pytest.mark.parametrize(
     "seeds",
-    [range(40), pytest.param(range(40, 1500), marks=(pytest.mark.long, pytest.mark.soak, pytest.mark.timeout(3600)))],
+    [
+        range(8),
+        pytest.param(range(8, 40), marks=pytest.mark.long),
+        pytest.param(range(40, 1500), marks=(pytest.mark.long, pytest.mark.soak, pytest.mark.timeout(3600))),
+    ],
 )
 def test_random_traces_keep_all_invariants_with_tiny_work_budgets(
     seeds: range, monkeypatch: pytest.MonkeyPatch

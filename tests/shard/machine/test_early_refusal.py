@@ -145,6 +145,7 @@ class Run:
 @pytest.mark.parametrize(
     ("total", "load", "first_max", "last_max"), [(10, 0.5, 0.3, 0.03), (100, 0.8, 0.2, 0.02), (1000, 0.8, 0.08, 0.01)]
 )
+@pytest.mark.long
 def test_few_requests_are_rejected_while_total_quota_has_room(
     total: int, load: float, first_max: float, last_max: float
 ) -> None:

@@ -211,6 +211,7 @@ async def test_invalid_handshakes_are_rejected_and_node_keeps_serving(cluster: C
     assert (await operate(leader, REGISTER)).statuses == bytes([Status.OK])
 
 
+@pytest.mark.long
 async def test_silent_router_or_peer_is_disconnected_and_responsive_one_is_kept(cluster: Cluster) -> None:
     answering = Caller()
     await answering.dial(cluster.addresses[0])

@@ -360,6 +360,7 @@ def test_lock_is_released_when_command_is_not_found(settings: dict[str, str], na
 
 
 @pytest.mark.parametrize("command", [["status"], ["get", "a"], ["lock", "a", "--", "true"], ["bench"]])
+@pytest.mark.long
 def test_wrong_key_and_unreachable_router_and_missing_settings_each_have_their_own_exit_code(
     settings: dict[str, str], tmp_path: Path, command: list[str]
 ) -> None:

@@ -31,6 +31,7 @@ async def test_leader_hands_over_on_sigterm_without_client_errors(cluster: Local
     assert cluster.status().diverged() == []
 
 
+@pytest.mark.long
 async def test_paused_leader_is_replaced_and_resumes_safely(cluster: LocalCluster) -> None:
     report = await run(cluster, stop_leader, rounds=1, clients=32, names=100, pause_s=0.2)
     assert report.violations() == []

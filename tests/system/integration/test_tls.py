@@ -96,6 +96,7 @@ for _ in range(5):
     assert (done.returncode, "unclosed" in done.stderr) == (0, False), done.stderr
 
 
+@pytest.mark.long
 def test_cli_uses_system_trust_store(service: Service) -> None:
     settings = {**os.environ, "HOLDFAST_URL": f"holdfasts://{service.with_tls}", "HOLDFAST_API_KEY": service.key}
     trusting = {**settings, "SSL_CERT_FILE": str(service.authority)}

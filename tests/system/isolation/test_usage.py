@@ -175,6 +175,7 @@ async def test_every_interface_shows_holders_waiters_and_past_holders(contended:
     assert [(each.name, each.used) for each in usage.quotas[:3]] == [("held", 2), ("waiters", 1), ("sessions", 0)]
 
 
+@pytest.mark.long
 async def test_commands_for_history_top_usage_and_unmark_show_the_state_of_a_lock(contended: Shop) -> None:
     shop = contended
     history = await shop.command("locks", "history", "jobs/a")
