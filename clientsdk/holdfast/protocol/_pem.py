@@ -128,9 +128,7 @@ def _blocks(name: str, data: bytes, converter: str) -> list[tuple[str, str]]:
     matches = [match for part in parts if (match := _BLOCK.match(part))]
     last_line = text.rpartition("\n")[2]
     if len(matches) < len(parts) or (last_line and _BEGIN.startswith(last_line)):
-        raise TlsUnusable(
-            f"{name} is incomplete: it ends before an END line, so it is truncated or half written"
-        )
+        raise TlsUnusable(f"{name} is incomplete: it ends before an END line, so it is truncated or half written")
     if text.count("-----END ") > len(parts):
         raise TlsUnusable(f"{name} is damaged: a PEM block has no BEGIN line")
     return [(match[1], match[2]) for match in matches]
