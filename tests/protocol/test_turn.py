@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import gc
+import sys
 import weakref
 from collections.abc import Callable
 from typing import Any
@@ -114,6 +115,15 @@ def test_each_event_loop_has_its_own_queue_of_deferred_work() -> None:
         return 1
 
     assert [asyncio.run(mine()) for _ in range(3)] == [1, 1, 1]
+
+
+async def test_freeing_a_turn_end_leaves_its_weak_reference_intact() -> None:
+    end = TurnEnd(asyncio.get_running_loop())
+    references = [weakref.ref(end)] * 10
+    before = sys.getrefcount(references[0])
+    del end
+    after = sys.getrefcount(references[0])
+    assert (references[0](), after) == (None, before)
 
 
 def test_closed_loop_is_garbage_collected_despite_open_connections() -> None:

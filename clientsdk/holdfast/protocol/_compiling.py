@@ -1,4 +1,4 @@
-"""Gives classes that mypyc compiles two abilities of ordinary classes.
+"""Provides the decorator that tells mypyc how to compile a class.
 
 This module itself must not be compiled.
 """
@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-__all__ = ["WeaklyReferable", "mypyc_attr"]
+__all__ = ["mypyc_attr"]
 
 if TYPE_CHECKING:
     from mypy_extensions import mypyc_attr
@@ -16,7 +16,3 @@ else:
     def mypyc_attr(**attributes):
         """Return a decorator that does nothing. Only the compiler reads it, so users need no ``mypy_extensions``."""
         return lambda decorated: decorated
-
-
-class WeaklyReferable:
-    """A base class whose instances support weak references, even if the derived class is compiled."""

@@ -16,7 +16,7 @@ from collections.abc import Callable, Iterable, Iterator
 from typing import Final, TypeVar, cast
 from weakref import WeakKeyDictionary, ref
 
-from holdfast.protocol._compiling import WeaklyReferable, mypyc_attr
+from holdfast.protocol._compiling import mypyc_attr
 from holdfast.protocol.errors import BadMessage, TooLarge
 from holdfast.protocol.frames import UNREADABLE, encode
 from holdfast.protocol.limits import (
@@ -162,7 +162,9 @@ def notice_silence(transport: asyncio.BaseTransport, unacknowledged_ms: int = UN
                 stream.setsockopt(socket.IPPROTO_TCP, option, value)
 
 
-class TurnEnd(WeaklyReferable):
+# Instances are referenced weakly. When mypyc frees an instance of a native class, it corrupts such references.
+@mypyc_attr(native_class=False)
+class TurnEnd:
     """Runs deferred work at the end of an event loop turn, and then flushes the connections.
 
     A single callback does all of it. With separate callbacks, the loop would poll for I/O between them, which costs a

@@ -18,6 +18,7 @@ ALIKE = (
     *(f"tests/shard/raft/test_{name}.py" for name in ("host", "replication", "random_schedules")),
     "tests/shard/raft/test_journal.py::test_large_segments_are_copied_forward_incrementally",
     "tests/shard/machine/test_meta.py",
+    "tests/protocol/test_turn.py",
     *(f"tests/shard/node/test_{name}.py" for name in ("engine_loop", "peers", "ticks")),
     *(f"tests/sdk/test_{name}.py" for name in ("arguments", "blocks", "locks", "shared_objects", "telemetry")),
     "tests/agent/test_telemetry.py",
