@@ -24,7 +24,7 @@ _NOTE: Final = Layout("<HQ??")
 
 
 class Note(NamedTuple):
-    """What is known about a session's part in one group."""
+    """The last known state of a session's part in one group."""
 
     change: int = 0
     """The part's change number at the time of the note."""

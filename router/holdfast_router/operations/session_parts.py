@@ -73,7 +73,7 @@ class Responses:
 
 
 class Survey:
-    """What the reachable parts of a session know about all its parts."""
+    """The state of all parts of a session, as reported by the parts that could be reached."""
 
     def __init__(self, key: SessionKey, read: Responses) -> None:
         self._key = key
