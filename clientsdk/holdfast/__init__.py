@@ -20,7 +20,8 @@ from holdfast._util import extensions as _extensions  # noqa: F401 - imported fo
 from holdfast._util import renamed as _renamed
 
 # isort: split
-from holdfast._client.client import Client, Connecting, connect
+from holdfast._client.client import Client
+from holdfast._client.connecting import Connecting, connect
 from holdfast._client.info import HolderInfo, LockInfo, MarkInfo, SessionInfo
 from holdfast._client.lock import Lock, Semaphore
 from holdfast._client.recipes.claims import Claim

@@ -1,5 +1,5 @@
 # The released name of this module. At run time, holdfast._util.renamed resolves it.
 from holdfast._client.client import Client as Client
-from holdfast._client.client import Connecting as Connecting
-from holdfast._client.client import connect as connect
-from holdfast._client.client import way_to_service as way_to_service
+from holdfast._client.connecting import Connecting as Connecting
+from holdfast._client.connecting import connect as connect
+from holdfast._client.connecting import way_to_service as way_to_service

@@ -8,7 +8,7 @@ from collections.abc import AsyncIterator
 import pytest
 
 import holdfast
-from holdfast._client.client import Connecting
+from holdfast._client.connecting import Connecting
 from holdfast._transport.aio import Link
 from holdfast._transport.url import Address
 from tests.sdk.service import KEY, Service

@@ -9,7 +9,7 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING
 
 import holdfast
-from holdfast._client.client import Connecting
+from holdfast._client.connecting import Connecting
 from holdfast._transport.aio import Link
 from holdfast._transport.url import Address
 from holdfast.servers.formation import FormationError, FormationFile

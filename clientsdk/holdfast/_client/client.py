@@ -2,19 +2,14 @@
 
 from __future__ import annotations
 
-import socket
-import ssl
-from collections.abc import AsyncIterator, Callable, Generator, Iterable, Sequence
-from contextlib import nullcontext
-from dataclasses import replace
+from collections.abc import AsyncIterator, Callable, Iterable
 from datetime import tzinfo
-from functools import partial
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, Literal, NoReturn, Self, TypeVar, cast
+from typing import Any, Self
 
 import msgspec
 
-from holdfast._client import agent_lock
+from holdfast._client import agent_lock, inspection, revoking
 from holdfast._client.factories import new_claim, new_lock, new_lock_set, new_once, new_semaphore, new_steal
 from holdfast._client.info import LockInfo, SessionInfo, lock_info, session_info
 from holdfast._client.lock import Lock, Semaphore
@@ -29,41 +24,14 @@ from holdfast._client.reprs import client_repr
 from holdfast._client.session import Session
 from holdfast._client.watch import Watching
 from holdfast._transport.agent_tasks import LinkWithAgent
-from holdfast._transport.aio import Link
 from holdfast._transport.base import Connector
-from holdfast._transport.origins import Origin, Way
-from holdfast._transport.reporting import add_reporter, check_telemetry
-from holdfast._transport.url import is_held_by_agent, service_of, warn_of_unknown_variables
-from holdfast._util.arguments import (
-    Release,
-    Seconds,
-    metadata_of,
-    prefix_of,
-    reason_of,
-    timeout_s_of,
-    token_of,
-    ttl_ms_of,
-    whole_of,
-)
-from holdfast._util.wait_for_release import until_let_go
+from holdfast._util.arguments import Release, Seconds, metadata_of, prefix_of, ttl_ms_of
 from holdfast.core.agent import AgentCore
-from holdfast.core.agent_hold import AgentHold
-from holdfast.core.backend import BackendHold
-from holdfast.core.lease import GroupClient
-from holdfast.core.lock import Hold
 from holdfast.core.refusals import refusal
-from holdfast.core.runtime import fail
-from holdfast.errors import HoldfastError, InvalidArgument, LockTimeout, NotHeld, Unavailable, after_a_change
-from holdfast.protocol.frames import Kind, LockPage, LockView, Options, Reason, SessionPage, Status
+from holdfast.errors import InvalidArgument, LockTimeout
+from holdfast.protocol.frames import Kind, LockPage, LockView, SessionPage, Status
 from holdfast.protocol.limits import LIST_PAGE_MAX
-from holdfast.protocol.lockid import parse_lock_id
 from holdfast.protocol.names import check_name
-from holdfast.protocol.tls import Trust
-
-if TYPE_CHECKING:
-    from holdfast.otel import Telemetry
-
-T = TypeVar("T")
 
 
 class Client:
@@ -359,15 +327,8 @@ class Client:
         ).acquire()
         lock.handed_out = True
         if now and self._agent is not None:
-            await self._notify_of_steal(name, lock._hold.token, reason, self._agent)
+            await revoking.notify_of_steal(self._link, name, lock._hold.token, reason, self._agent)
         return lock
-
-    async def _notify_of_steal(self, name: str, token: int, reason: str, agent: AgentCore) -> None:
-        """Notify this client's earlier holders, because their notifications may arrive after the grant of ``token``."""
-        holds: list[Hold | AgentHold] = [*Hold.valid_in(self._core, name, 0), *agent.holds_of(name, 0)]
-        for hold in holds:
-            if hold.token < token:
-                hold.lose(Reason.STOLEN, reason)
 
     async def release(self, lock_id: str) -> None:
         """Release a lock by its LockID. Any process of the tenant can do this.
@@ -385,28 +346,7 @@ class Client:
             Unavailable: If the service did not respond within the client's ``timeout``.
             OutcomeUnknown: If no response arrived in time, so that the request may or may not have taken effect.
         """
-        await self._ready()
-        found = parse_lock_id(lock_id, self._core.tenant, self._core.signing_key)
-        self._core.check_open()
-        mine: Sequence[BackendHold] = Hold.valid_in(self._core, found.name, found.token)
-        if isinstance(self._link, LinkWithAgent):
-            mine = mine or self._link.agent.valid_holds(found.name, found.token)
-        if mine:
-            waiters = [self._link.waiter() for _ in mine]
-            for hold, waiter in zip(mine, waiters, strict=True):
-                hold.release_by_token(waiter)
-            failed = None
-            for waiter in waiters:
-                try:
-                    await waiter
-                except HoldfastError as error:
-                    failed = error
-            if failed is not None:
-                raise failed
-            return
-        left_ms = await self._held_call(Kind.RELEASE, found.name, found.token, None)
-        link = self._link
-        await until_let_go(lambda: self.check(lock_id), left_ms, pause=link.pause, within=link.within)
+        await revoking.release(self._link, lock_id)
 
     async def force_release(self, name: str, *, token: int = 0, reason: str = "", now: bool = False) -> None:
         """Take a lock from its holders, so that the next waiter gets it.
@@ -427,42 +367,11 @@ class Client:
             Unavailable: If the service did not respond within the client's ``timeout``.
             OutcomeUnknown: If no response arrived in time, so that the request may or may not have taken effect.
         """
-        await self._force_release(name, token, reason, now, self._agent)
+        await revoking.force_release(self._link, name, token, reason, now, self._agent)
 
     @property
     def _agent(self) -> AgentCore | None:
         return self._link.agent.core if isinstance(self._link, LinkWithAgent) else None
-
-    async def _force_release(self, name: str, token: int, reason: str, now: bool, agent: AgentCore | None) -> None:
-        """Break a lock. ``agent`` is the back end of the locks that an agent holds for this client."""
-        check_name(name)
-        token_of(token)
-        options = Options(reason=reason_of(reason), now=bool(now))
-        self._check(Kind.FORCE, name, options)
-        mine = Hold.valid_in(self._core, name, token) if now else []
-        for hold in mine:
-            hold.lose(Reason.FORCED, reason)
-        through_agent = agent.holds_of(name, token) if now and agent is not None else []
-        try:
-            with (
-                after_a_change() if mine or through_agent else nullcontext(),
-                agent.broken_first(through_agent, reason) if agent is not None else nullcontext(),
-            ):
-                await self._held_call(Kind.FORCE, name, token, options)
-        except BaseException:
-            # The lock objects already count these holds as lost, so release them even though the request failed.
-            for hold in mine:
-                hold.group.release_grant(hold.name, hold.token)
-            raise
-
-    async def _held_call(self, kind: Kind, name: str, token: int, options: Options | None) -> object:
-        """Send a request that requires the lock to be held, and return the detail of the response."""
-        status, _, detail = await self._link.ask(kind, name, token, options)
-        if status == Status.NOT_HELD:
-            raise NotHeld(f"lock {name!r} is not held{f' under token {token}' if token else ''}")
-        if status != Status.OK:
-            raise refusal(status, detail, name, None)
-        return detail
 
     async def end_session(self, session_id: str, *, reason: str = "", now: bool = False) -> None:
         """End a session of any process of the tenant, in every shard group.
@@ -483,41 +392,7 @@ class Client:
             Unavailable: If the service did not respond within the client's ``timeout``.
             OutcomeUnknown: If no response arrived in time, so that the request may or may not have taken effect.
         """
-        try:
-            number = bytes.fromhex(session_id)
-        except ValueError:
-            number = b""
-        if len(number) != 16:
-            raise InvalidArgument(f"session_id must be 32 hexadecimal digits, got {session_id!r}")
-        mine = self._core.sessions.get(number)
-        options = Options(session=number, reason=reason_of(reason), now=bool(now) or mine is not None)
-        self._check(Kind.END, "", options)
-        leases = mine.revoke(reason) if mine is not None else []
-        try:
-            with after_a_change() if mine is not None else nullcontext():
-                await self._end_everywhere(session_id, options)
-        except BaseException:
-            # The session already counts as lost here, so keep ending its leases until every group has responded.
-            for group, lease in leases:
-                group.end_lease(lease)
-            raise
-
-    async def _ready(self) -> None:
-        """Wait for the first connection. A client that was created with ``lazy=True`` may not have had one yet."""
-        if not self._core.ready:
-            await self._link.ready()
-
-    async def _end_everywhere(self, session_id: str, options: Options) -> None:
-        await self._ready()
-        found = False
-        for group in self._core.all_groups():
-            with after_a_change() if found else nullcontext():
-                status, _, detail = await self._link.ask(Kind.END, "", 0, options, group)
-                if status not in (Status.OK, Status.LEASE_ENDED):
-                    raise refusal(status, detail, "", None)
-            found = found or status == Status.OK
-        if not found:
-            raise NotHeld(f"session {session_id} does not exist")
+        await revoking.end_session(self._link, session_id, reason, now)
 
     # Recipes (docs/guide/recipes.md).
 
@@ -757,7 +632,7 @@ class Client:
         return lock_info(msgspec.convert(detail, LockView))
 
     async def _is_cached(self, name: str) -> bool:
-        await self._ready()
+        await inspection.until_ready(self._link)
         self._core.check_permission(Kind.ACQUIRE, name, None)
         if not self._negative_cache.knows(name):
             waiter = self._link.waiter()
@@ -779,16 +654,7 @@ class Client:
             InvalidArgument: If the name, the token or the LockID is invalid.
             Unavailable: If the service did not respond within the client's ``timeout``.
         """
-        if token is None:
-            await self._ready()
-            found = parse_lock_id(lock, self._core.tenant, self._core.signing_key)
-            lock, token = found.name, found.token
-        check_name(lock)
-        token_of(token)
-        status, _, detail = await self._link.ask(Kind.CHECK, lock, token)
-        if status not in (Status.OK, Status.NOT_HELD):
-            raise refusal(status, detail, lock, None)
-        return status == Status.OK
+        return await inspection.check(self._link, lock, token)
 
     async def list(self, prefix: str = "", *, page: int = LIST_PAGE_MAX) -> AsyncIterator[LockInfo]:
         """Iterate over all names that are held, awaited, closed by a lock delay, or marked.
@@ -807,18 +673,9 @@ class Client:
             InvalidArgument: If an argument is invalid.
             Unavailable: If the service did not respond within the client's ``timeout``.
         """
-        page = _page_of(page)
-        prefix_of(prefix)
-        await self._ready()
-        for group in self._core.all_groups():
-            cursor = ""
-            while True:
-                found = await self._page(Kind.LIST, prefix, Options(cursor=cursor, limit=page), group, LockPage)
-                for view in found.locks:
-                    yield lock_info(view)
-                cursor = found.cursor
-                if not cursor:
-                    break
+        async for _, found in inspection.pages(self._link, Kind.LIST, prefix, page, LockPage):
+            for view in found.locks:
+                yield lock_info(view)
 
     def watch(self, name: str = "", *, prefix: str | None = None) -> Watching:
         """Follow the state of one name, or of all names with a prefix.
@@ -859,23 +716,9 @@ class Client:
             InvalidArgument: If ``page`` is out of range.
             Unavailable: If the service did not respond within the client's ``timeout``.
         """
-        page = _page_of(page)
-        await self._ready()
-        for group in self._core.all_groups():
-            cursor = ""
-            while True:
-                found = await self._page(Kind.SESSIONS, "", Options(cursor=cursor, limit=page), group, SessionPage)
-                for view in found.sessions:
-                    yield session_info(group.number, view)
-                cursor = found.cursor
-                if not cursor:
-                    break
-
-    async def _page(self, kind: Kind, name: str, options: Options, group: GroupClient, shape: type[T]) -> T:
-        status, _, detail = await self._link.ask(kind, name, 0, options, group)
-        if status != Status.OK:
-            raise refusal(status, detail, name, None)
-        return msgspec.convert(detail, shape)
+        async for group, found in inspection.pages(self._link, Kind.SESSIONS, "", page, SessionPage):
+            for view in found.sessions:
+                yield session_info(group, view)
 
     async def status(self) -> dict[str, Any]:
         """Return the status of the cluster as the connected router sees it.
@@ -886,130 +729,4 @@ class Client:
         Raises:
             Unavailable: If the service did not respond within the client's ``timeout``.
         """
-        await self._ready()
-        self._core.check_open()
-        waiter = self._link.waiter()
-        self._core.request_status(waiter)
-        late = Unavailable(f"the router did not respond within {self._core.timeout_ms / 1000:g} s")
-        self._core.after(self._core.timeout_ms, partial(fail, waiter, late))
-        body: bytes = await waiter
-        return msgspec.msgpack.decode(body, type=dict[str, Any])
-
-    def _check(self, kind: Kind, name: str, options: Options | None) -> None:
-        self._core.check_open()
-        self._core.check_permission(kind, name, options)
-
-
-def _page_of(page: int) -> int:
-    if not 1 <= (size := whole_of(page, "page")) <= LIST_PAGE_MAX:
-        raise InvalidArgument(f"page must be between 1 and {LIST_PAGE_MAX}, got {page}")
-    return size
-
-
-class Connecting:
-    """The result of :func:`holdfast.connect`. Await it, or use it in ``async with``, to get the connected client."""
-
-    def __init__(self, link: Link, *, lazy: bool = False) -> None:
-        self._link = link
-        self._lazy = lazy
-        self._client = Client(link)
-        link.end_with(self._client)
-
-    def __repr__(self) -> str:
-        return f"<holdfast.Connecting for {self._client!r}>"
-
-    if not TYPE_CHECKING:  # hidden from type checkers, so that they still report the mistake
-
-        def __getattr__(self, name: str) -> NoReturn:
-            raise AttributeError(
-                f"{name!r} needs a connected client: use 'client = await holdfast.connect()' or 'async with "
-                "holdfast.connect() as client'; without asyncio, use holdfast.sync.connect()"
-            )
-
-    async def _open(self) -> Client:
-        link = cast(Link, self._link.latest())
-        if link.origin is not None and link.origin.is_deferred:
-            return self._client
-        if self._lazy:
-            link.start()
-        else:
-            await link.open()
-        return self._client
-
-    def __await__(self) -> Generator[Any, None, Client]:
-        return self._open().__await__()
-
-    async def __aenter__(self) -> Client:
-        return await self._open()
-
-    async def __aexit__(
-        self, exc_type: type[BaseException] | None, exc: BaseException | None, traceback: TracebackType | None
-    ) -> None:
-        await self._client.close()
-
-
-def connect(
-    url: str | None = None,
-    api_key: str | None = None,
-    *,
-    timeout: Seconds = 5.0,
-    tls: ssl.SSLContext | None = None,
-    lazy: bool = False,
-    telemetry: Telemetry | bool = True,
-    held_by: Literal["client", "agent"] | None = None,
-) -> Connecting:
-    """Connect to the lock service with asyncio.
-
-    Write ``async with holdfast.connect() as client``, or ``client = await holdfast.connect()`` and close the client
-    later. If neither the arguments nor the environment give a URL or an API key, the client uses the cluster that
-    ``holdfast up`` runs on this machine.
-
-    Args:
-        url: The addresses of one or more routers, as ``holdfast://host:port[,host:port]``. Use ``holdfasts://`` for
-            TLS, and ``holdfast+unix:///path`` for an agent. The default is ``HOLDFAST_URL``.
-        api_key: The API key. The default is ``HOLDFAST_API_KEY``, or the content of the file ``HOLDFAST_API_KEY_FILE``.
-        timeout: The longest time to wait for a response, in seconds. Waiting for a lock that another client holds does
-            not count.
-        tls: The TLS context for a ``holdfasts://`` URL. By default the client trusts the certificates in the file
-            ``HOLDFAST_CA``, or else those of the system.
-        lazy: Whether to return without waiting for a connection, so that the program can start while the service is
-            down. Later calls then raise the connection errors.
-        telemetry: Whether to report spans and metrics to the global OpenTelemetry providers, if the program has set
-            them. Pass a :class:`holdfast.otel.Telemetry` to use other providers.
-        held_by: With ``"agent"``, the agent in the URL holds the client's ordinary locks. It grants reused names
-            locally, and releases the locks at once if the process is killed. Without an agent in the URL, this has no
-            effect. The default is ``HOLDFAST_HELD_BY``, or else ``"client"``.
-
-    Returns:
-        An awaitable and asynchronous context manager that gives the :class:`Client`.
-
-    Raises:
-        InvalidArgument: If an argument is invalid, or the URL or the API key is missing.
-        Unavailable: If no router responds within ``timeout``.
-        Unauthenticated: If the API key is unknown.
-        Forbidden: If the tenant is suspended.
-    """
-    check_telemetry(telemetry)
-    wants_agent = is_held_by_agent(held_by)
-    origin = Origin(partial(way_to_service, url, api_key, timeout, tls), timeout_s_of(timeout), telemetry)
-    link = LinkWithAgent(*origin.way) if wants_agent and origin.way[0].agent else Link(*origin.way)
-    add_reporter(link, telemetry)
-    connecting = Connecting(link, lazy=lazy)
-    origin.register(connecting._client, link)
-    return connecting
-
-
-def way_to_service(url: str | None, api_key: str | None, timeout: Seconds, tls: ssl.SSLContext | None) -> Way:
-    """Validate the arguments of ``connect``, and return the arguments from which a :class:`Connector` is created."""
-    timeout_s = timeout_s_of(timeout)
-    warn_of_unknown_variables()
-    address, key, authority = service_of(url, api_key)
-    if address.agent and not hasattr(socket, "AF_UNIX"):
-        if not address.hosts:
-            raise InvalidArgument(
-                "the url names only an agent, but this system has no Unix sockets: name a router, holdfast://host:port"
-            )
-        address = replace(address, agent="")
-    if tls is not None and not address.tls:
-        raise InvalidArgument("url must begin with holdfasts:// when tls is passed, got holdfast://")
-    return address, key, timeout_s, Trust(authority) if tls is None and authority else tls
+        return await inspection.cluster_status(self._link)

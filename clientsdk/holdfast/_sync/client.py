@@ -12,6 +12,7 @@ from holdfast._client.factories import new_claim, new_lock, new_lock_set, new_on
 from holdfast._client.info import LockInfo, SessionInfo
 from holdfast._client.recipes.gate import GATE_KEPT
 from holdfast._client.reprs import client_repr
+from holdfast._client.revoking import force_release, notify_of_steal
 from holdfast._sync.process import ProcessClient
 from holdfast._util.arguments import Release, Seconds, max_hold_ms_of
 from holdfast._util.blocks import Block, watch_block, watched
@@ -316,7 +317,7 @@ class Client:
         lock._bind(holder, core).acquire()
         lock.handed_out = True
         if now and (agent := self._holder.agent_core) is not None:
-            self._process.run(self._client._notify_of_steal(name, lock._hold.token, reason, agent))
+            self._process.run(notify_of_steal(self._client._link, name, lock._hold.token, reason, agent))
         return lock
 
     def release(self, lock_id: str) -> None:
@@ -357,7 +358,7 @@ class Client:
             Unavailable: If the service did not respond within the client's ``timeout``.
             OutcomeUnknown: If no response arrived in time, so that the request may or may not have taken effect.
         """
-        self._process.run(self._client._force_release(name, token, reason, now, self._holder.agent_core))
+        self._process.run(force_release(self._client._link, name, token, reason, now, self._holder.agent_core))
 
     def end_session(self, session_id: str, *, reason: str = "", now: bool = False) -> None:
         """End a session of any process of the tenant, in every shard group.

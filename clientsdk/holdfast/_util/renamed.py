@@ -23,7 +23,7 @@ RENAMED: Final = {
     "holdfast.blocking_connection": "holdfast._transport.blocking_connection",
     "holdfast.cli.administering": "holdfast.cli.admin",
     "holdfast.cli.others": "holdfast.cli.admin",
-    "holdfast.client": "holdfast._client.client",
+    "holdfast.client": "holdfast._client.connecting",
     "holdfast.clock": "holdfast._util.clock",
     "holdfast.connector": "holdfast._transport.base",
     "holdfast.core.asking": "holdfast.core.lock",

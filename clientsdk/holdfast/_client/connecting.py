@@ -1,0 +1,146 @@
+"""``holdfast.connect``, which validates its arguments, chooses a transport and opens an asyncio client."""
+
+from __future__ import annotations
+
+import socket
+import ssl
+from collections.abc import Generator
+from dataclasses import replace
+from functools import partial
+from types import TracebackType
+from typing import TYPE_CHECKING, Any, Literal, NoReturn, cast
+
+from holdfast._client.client import Client
+from holdfast._transport.agent_tasks import LinkWithAgent
+from holdfast._transport.aio import Link
+from holdfast._transport.origins import Origin, Way
+from holdfast._transport.reporting import add_reporter, check_telemetry
+from holdfast._transport.url import is_held_by_agent, service_of, warn_of_unknown_variables
+from holdfast._util.arguments import Seconds, timeout_s_of
+from holdfast.errors import InvalidArgument
+from holdfast.protocol.tls import Trust
+
+# isort: split
+# This module is also ``holdfast.client``, from which released programs can import these names.
+from holdfast._client.info import LockInfo, SessionInfo  # noqa: F401
+from holdfast._client.lock import Lock, Semaphore  # noqa: F401
+from holdfast._client.recipes.claims import Claim  # noqa: F401
+from holdfast._client.recipes.election import Election  # noqa: F401
+from holdfast._client.recipes.lock_set import LockSet  # noqa: F401
+from holdfast._client.recipes.once import Once  # noqa: F401
+from holdfast._client.session import Session  # noqa: F401
+from holdfast._client.watch import Watching  # noqa: F401
+from holdfast.errors import HoldfastError, LockTimeout, NotHeld, Unavailable  # noqa: F401
+from holdfast.protocol.frames import Reason  # noqa: F401
+
+if TYPE_CHECKING:
+    from holdfast.otel import Telemetry
+
+
+class Connecting:
+    """The result of :func:`holdfast.connect`. Await it, or use it in ``async with``, to get the connected client."""
+
+    def __init__(self, link: Link, *, lazy: bool = False) -> None:
+        self._link = link
+        self._lazy = lazy
+        self._client = Client(link)
+        link.end_with(self._client)
+
+    def __repr__(self) -> str:
+        return f"<holdfast.Connecting for {self._client!r}>"
+
+    if not TYPE_CHECKING:  # hidden from type checkers, so that they still report the mistake
+
+        def __getattr__(self, name: str) -> NoReturn:
+            raise AttributeError(
+                f"{name!r} needs a connected client: use 'client = await holdfast.connect()' or 'async with "
+                "holdfast.connect() as client'; without asyncio, use holdfast.sync.connect()"
+            )
+
+    async def _open(self) -> Client:
+        link = cast(Link, self._link.latest())
+        if link.origin is not None and link.origin.is_deferred:
+            return self._client
+        if self._lazy:
+            link.start()
+        else:
+            await link.open()
+        return self._client
+
+    def __await__(self) -> Generator[Any, None, Client]:
+        return self._open().__await__()
+
+    async def __aenter__(self) -> Client:
+        return await self._open()
+
+    async def __aexit__(
+        self, exc_type: type[BaseException] | None, exc: BaseException | None, traceback: TracebackType | None
+    ) -> None:
+        await self._client.close()
+
+
+def connect(
+    url: str | None = None,
+    api_key: str | None = None,
+    *,
+    timeout: Seconds = 5.0,
+    tls: ssl.SSLContext | None = None,
+    lazy: bool = False,
+    telemetry: Telemetry | bool = True,
+    held_by: Literal["client", "agent"] | None = None,
+) -> Connecting:
+    """Connect to the lock service with asyncio.
+
+    Write ``async with holdfast.connect() as client``, or ``client = await holdfast.connect()`` and close the client
+    later. If neither the arguments nor the environment give a URL or an API key, the client uses the cluster that
+    ``holdfast up`` runs on this machine.
+
+    Args:
+        url: The addresses of one or more routers, as ``holdfast://host:port[,host:port]``. Use ``holdfasts://`` for
+            TLS, and ``holdfast+unix:///path`` for an agent. The default is ``HOLDFAST_URL``.
+        api_key: The API key. The default is ``HOLDFAST_API_KEY``, or the content of the file ``HOLDFAST_API_KEY_FILE``.
+        timeout: The longest time to wait for a response, in seconds. Waiting for a lock that another client holds does
+            not count.
+        tls: The TLS context for a ``holdfasts://`` URL. By default the client trusts the certificates in the file
+            ``HOLDFAST_CA``, or else those of the system.
+        lazy: Whether to return without waiting for a connection, so that the program can start while the service is
+            down. Later calls then raise the connection errors.
+        telemetry: Whether to report spans and metrics to the global OpenTelemetry providers, if the program has set
+            them. Pass a :class:`holdfast.otel.Telemetry` to use other providers.
+        held_by: With ``"agent"``, the agent in the URL holds the client's ordinary locks. It grants reused names
+            locally, and releases the locks at once if the process is killed. Without an agent in the URL, this has no
+            effect. The default is ``HOLDFAST_HELD_BY``, or else ``"client"``.
+
+    Returns:
+        An awaitable and asynchronous context manager that gives the :class:`Client`.
+
+    Raises:
+        InvalidArgument: If an argument is invalid, or the URL or the API key is missing.
+        Unavailable: If no router responds within ``timeout``.
+        Unauthenticated: If the API key is unknown.
+        Forbidden: If the tenant is suspended.
+    """
+    check_telemetry(telemetry)
+    wants_agent = is_held_by_agent(held_by)
+    origin = Origin(partial(way_to_service, url, api_key, timeout, tls), timeout_s_of(timeout), telemetry)
+    link = LinkWithAgent(*origin.way) if wants_agent and origin.way[0].agent else Link(*origin.way)
+    add_reporter(link, telemetry)
+    connecting = Connecting(link, lazy=lazy)
+    origin.register(connecting._client, link)
+    return connecting
+
+
+def way_to_service(url: str | None, api_key: str | None, timeout: Seconds, tls: ssl.SSLContext | None) -> Way:
+    """Validate the arguments of ``connect``, and return the arguments from which a :class:`Connector` is created."""
+    timeout_s = timeout_s_of(timeout)
+    warn_of_unknown_variables()
+    address, key, authority = service_of(url, api_key)
+    if address.agent and not hasattr(socket, "AF_UNIX"):
+        if not address.hosts:
+            raise InvalidArgument(
+                "the url names only an agent, but this system has no Unix sockets: name a router, holdfast://host:port"
+            )
+        address = replace(address, agent="")
+    if tls is not None and not address.tls:
+        raise InvalidArgument("url must begin with holdfasts:// when tls is passed, got holdfast://")
+    return address, key, timeout_s, Trust(authority) if tls is None and authority else tls
