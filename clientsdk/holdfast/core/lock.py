@@ -7,14 +7,12 @@
                          └─→ WAITING ─────┘    └── lost ─→ LOST ── release, acquire
                             (in the queue)
 
-A failed acquire cancels its request and returns to IDLE. A lazy release returns to IDLE at once, and continues in a
-:class:`LazyRelease`.
+This module acquires the lock. A failed acquire cancels its request and returns to IDLE. The base class in
+:mod:`holdfast.core.grant` keeps, loses and releases it.
 """
 
 from __future__ import annotations
 
-import enum
-from collections.abc import Callable
 from functools import partial
 from math import inf
 from typing import Any, Final, Protocol
@@ -32,40 +30,38 @@ from holdfast.errors import (
     Unavailable,
 )
 from holdfast.protocol.frames import SDK_HELD, HeldRow, HoldsView, Kind, Mode, Options, Reason, Status, TicketRow
-from holdfast.protocol.levels import DELEGATING
 from holdfast.protocol.limits import WAIT_MS_MAX
 
 from .batch import Batch
 from .client import ClientCore
-from .late_loss import TAKEN, LossQuery
-from .lease import ELSEWHERE_MS, NO_REASON, RELEASE, TICKETS, AbstractHold, Lease, reason_of
+from .grant import (
+    ASKED,
+    HELD,
+    IDLE,
+    LOST,
+    MOVED,
+    OK,
+    RELEASING,
+    WAITING,
+    Grant,
+    LazyRelease,
+    Listener,
+    LockLease,
+    State,
+)
+from .lease import ELSEWHERE_MS, NO_REASON, RELEASE, TICKETS, reason_of
 from .refusals import refusal, share_pause_ms, too_old
-from .runtime import RETRY_MS_MAX, UNTIMED, Waiter, fail, settle
+from .runtime import RETRY_MS_MAX, Waiter, fail
 from .saved import SavedHold
-from .trace import TraceContext
 
+__all__ = [
+    "ACQUIRE", "ASKED", "HELD", "IDLE", "LOST", "MOVED", "OK", "RELEASING", "WAITING", "Hold", "LazyRelease",
+    "Listener", "LockLease", "PlainLease", "SessionOfLocks", "State",
+]  # fmt: skip
 
-class State(enum.IntEnum):
-    IDLE = 0
-    ASKED = 1
-    WAITING = 2
-    HELD = 3
-    RELEASING = 4
-    LOST = 5
-
-
-# Looking up an enum member through its class costs 70 ns, and each operation makes a dozen lookups.
-IDLE: Final = State.IDLE
-ASKED: Final = State.ASKED
-WAITING: Final = State.WAITING
-HELD: Final = State.HELD
-RELEASING: Final = State.RELEASING
-LOST: Final = State.LOST
 ACQUIRE: Final = int(Kind.ACQUIRE)
 CACHE: Final = int(Mode.CACHE)
-OK: Final = int(Status.OK)
 QUEUED: Final = int(Status.QUEUED)
-MOVED: Final = int(Status.MOVED)
 NO_TREE_MODES: Final = "mode is 0 to 3"
 """The message with which a group below level 4 rejects a tree lock.
 
@@ -76,29 +72,6 @@ TICKET_GRACE_MS: Final = 500.0
 """How long the client waits past a queued acquire's timeout for the service's notification, which may be lost."""
 
 
-class Listener(Protocol):
-    def hold_lost(self, reason: Reason, text: str) -> None:
-        """Handle a held lock that ended for any reason other than a release through its own lock object."""
-
-
-class LockLease(Lease):
-    """The base class for leases under which locks are held: a plain lock's own lease, or a session's lease."""
-
-    __slots__ = ()
-
-    def attach(self, hold: Hold) -> None:
-        """Add a granted hold to this lease."""
-        raise NotImplementedError
-
-    def detach(self, hold: Hold) -> None:
-        """Remove a hold from this lease."""
-        raise NotImplementedError
-
-    def loss_of(self, token: int, seq: int) -> tuple[Reason, str] | None:
-        """Return why ``token`` was lost, if the loss was reported before the response to the acquire ``seq``."""
-        return None
-
-
 class SessionOfLocks(Protocol):
     """The interface that a hold needs from its session."""
 
@@ -106,7 +79,7 @@ class SessionOfLocks(Protocol):
         """Call :meth:`Hold.issue` as soon as the session has a lease in the hold's group."""
 
 
-class Hold(AbstractHold):
+class Hold(Grant):
     """One lock that is acquired through a router. The hold is valid for as long as its lease.
 
     ``lease`` is set in the states WAITING and HELD. For a lock in a session it is also set while the acquire is in
@@ -114,30 +87,7 @@ class Hold(AbstractHold):
     """
 
     __slots__ = (
-        "_at",
-        "_attempt",
-        "_batch",
-        "_has_taken",
-        "_listener",
-        "_out_of_share",
-        "_released_from",
-        "_wait_until_ms",
-        "_waiter",
-        "core",
-        "group",
-        "lease",
-        "name",
-        "options",
-        "reason",
-        "renews",
-        "seq",
-        "session",
-        "state",
-        "text",
-        "token",
-        "trace",
-        "ttl_ms",
-        "wait_ms",
+        "_at", "_attempt", "_batch", "_has_taken", "_out_of_share", "_wait_until_ms", "session", "wait_ms",
     )  # fmt: skip
 
     def __init__(
@@ -150,27 +100,9 @@ class Hold(AbstractHold):
         session: SessionOfLocks | None,
         renews: bool,
     ) -> None:
-        self.core = core
-        self.name = name
-        self.ttl_ms = ttl_ms
+        super().__init__(core, name, ttl_ms, options, renews)
         self.wait_ms = wait_ms
-        self.options = options
         self.session = session
-        self.renews = renews
-        self.state = IDLE
-        self.token = 0
-        self.lease: LockLease | None = None
-        self.reason: Reason = NO_REASON
-        self.text = ""
-        self.trace: TraceContext | None = None
-        """The trace context that is sent with acquires and releases while it is set."""
-        self.bucket = UNTIMED
-        self._listener: Listener | None = None
-        """The listener, which is set only while the lock can be lost.
-
-        An unused lock object therefore forms no reference cycle with its hold, and is freed without the garbage
-        collector.
-        """
         self._has_taken = False
         """Whether this acquire steals the lock and has already revoked it from its holder, even if not yet granted
         itself."""
@@ -181,9 +113,6 @@ class Hold(AbstractHold):
         """The number of the current attempt. A timer of an earlier attempt must not affect a later one."""
         self._batch: Batch | None = None
         """The batch that contains the acquire in flight."""
-        self._waiter: Waiter | None = None
-        self._released_from: LockLease | None = None
-        """The lease under which the lock was held. It is set only while the lock is being released."""
 
     @staticmethod
     def valid_in(core: ClientCore, name: str, token: int) -> list[Hold]:
@@ -216,10 +145,6 @@ class Hold(AbstractHold):
 
     def limit_silence(self, max_hold_ms: int) -> None:
         """Do nothing. The limit applies only to an agent, which can outlive the process that holds the lock."""
-
-    def listen(self, listener: Listener) -> None:
-        """Replace the listener that was passed to :meth:`acquire`."""
-        self._listener = listener
 
     def _send_acquire(self, wait_ms: int) -> None:
         """Send the acquire to the group that currently owns the name."""
@@ -258,7 +183,7 @@ class Hold(AbstractHold):
         """Delay the acquire if it could overtake a lazy release of the same name. Return whether it was delayed."""
         writes = self.group.writes
         release = writes.lazy.get(self.name)
-        if not isinstance(release, LazyRelease) or writes.is_next(release._batch):
+        if not isinstance(release, LazyRelease) or writes.is_next(release.batch):
             return False
         release.followers.append(partial(self._resume_attempt, self._attempt, wait_ms))
         self.limit()
@@ -366,15 +291,6 @@ class Hold(AbstractHold):
     def _may_be_applied(self) -> bool:
         """Whether the acquire has been sent and has no response yet."""
         return self._batch is not None and self._batch.sent_ms > 0.0
-
-    def _leave(self) -> None:
-        self._listener = None
-        self._leave_lease()
-
-    def _leave_lease(self) -> None:
-        lease, self.lease = self.lease, None
-        if lease is not None:
-            lease.detach(self)
 
     def _cancel_request(self) -> None:
         """Detach from the pending acquire, and send a CANCEL if the acquire has already been sent."""
@@ -577,56 +493,7 @@ class Hold(AbstractHold):
         self.state = IDLE
         self._leave()
 
-    # Holding.
-
-    @property
-    def is_kept(self) -> bool:
-        """Whether the lease should be renewed."""
-        return self.renews
-
-    def is_listed_as(self, row: HeldRow) -> bool:
-        """Return whether this row of the group's list of holds describes this hold."""
-        return row.token == self.token
-
-    @property
-    def is_delegated(self) -> bool:
-        """Whether the group has delegated this hold (see :class:`holdfast.core.delegated.DelegatedHold`)."""
-        return False
-
-    def recall(self) -> bool:
-        """Handle a recall by the group. Return False if this kind of hold does not support recalls."""
-        return False
-
-    @property
-    def until_ms(self) -> float:
-        """The time on the client's clock until which the lock is certainly held, or 0 if it is not held."""
-        if self.state is not HELD or self.lease is None or self.core.closed:
-            return 0.0
-        return self.lease.until_ms
-
-    @property
-    def in_doubt(self) -> bool:
-        """Whether the machine and its clock may have been paused since the lease was last renewed."""
-        return self.core.has_jumped or (self.lease is not None and self.lease.doubted)
-
-    def lose(self, reason: Reason, text: str = "") -> None:
-        """Move from HELD to LOST and notify the listener. Do nothing in any other state."""
-        if self.state is not HELD:
-            return
-        self.state = LOST
-        self.reason, self.text = reason, text
-        self._notify_loss(reason, text)
-
-    def _notify_loss(self, reason: Reason, text: str) -> None:
-        listener = self._listener
-        self._leave()
-        if listener is not None:
-            listener.hold_lost(reason, text)
-
-    def check_clock(self) -> None:
-        """Detect an expired lease whose timer has not fired yet."""
-        if self.state is HELD and self.until_ms <= self.core.clock():
-            self.lose(Reason.EXPIRED, "the lease could not be renewed in time")
+    # Endings that apply both to a held lock and to a pending acquire.
 
     def lease_ended(self, reason: Reason, text: str) -> None:
         """Handle the end of the lease under which this lock is held or awaited."""
@@ -651,18 +518,6 @@ class Hold(AbstractHold):
             self._notify_loss(Reason.SESSION_ENDED, "")
         else:
             self.lease_ended(Reason.SESSION_ENDED, "")
-
-    def leave_to_its_caller(self) -> None:
-        """Stop managing the lock without releasing it. The caller that has the token now renews and releases it."""
-        assert self.state is HELD, "cannot hand over a lock that is not held"
-        self.state = IDLE
-        self._leave()
-
-    def hand_over(self) -> None:
-        """Stop relying on the lock without releasing it. A release by its LockID then frees the lock at once."""
-        if self.group.level >= DELEGATING:
-            self.group.hand_over(self.name, self.token)
-        self.leave_to_its_caller()
 
     def end_at_exit(self, *, is_wanted: bool) -> None:
         """Release the lock at program exit, or hand it over if it is not renewed.
@@ -713,160 +568,6 @@ class Hold(AbstractHold):
                 self.core.waits.add(self, self._wait_until_ms + TICKET_GRACE_MS)
         lease.schedule()
 
-    # Releasing. A release is retried until the group responds or the lease expires.
-
-    @property
-    def _may_be_duplicate(self) -> bool:
-        """Whether the grant may belong to a duplicate of this request that the same caller sent through another client.
-
-        The caller may have received the grant there and may be relying on it.
-        """
-        return self.options is not None and bool(self.options.request)
-
-    def release_grant(self) -> None:
-        """Release a grant that the caller cannot use, unless the grant belongs to a duplicate of the request."""
-        if self._may_be_duplicate:
-            self.group.cancel(self.seq, self.name, self.lease_number)
-        else:
-            self.group.release_grant(self.name, self.token)
-
-    def release(self, waiter: Waiter | None) -> None:
-        """Release the lock. A lost lock is released too, so that its next holder need not wait for the old deadline.
-
-        The waiter gets the response or the first error. Retries continue after an error.
-        """
-        if self.state is LOST or (self.options is not None and self._may_be_duplicate):
-            self.state = IDLE
-            self._leave()
-            self.release_grant()
-            settle(waiter)
-            return
-        assert self.state is HELD
-        assert self.lease is not None
-        self.state = RELEASING
-        self._waiter = waiter
-        self._released_from = self.lease
-        self._leave()
-        self._send_release()
-
-    def release_lazily(self, within_ms: float) -> None:
-        """Release the lock together with the next write to its group, or after ``within_ms`` if there is none.
-
-        The hold is idle at once. A lock that is lost or recalled is released without delay, as another client waits.
-        """
-        if self.state is LOST or self._is_awaited or self._may_be_duplicate:
-            self.release(None)
-            return
-        assert self.state is HELD
-        LazyRelease(self, within_ms)
-        self.state = IDLE
-        self._leave()
-
-    @property
-    def _is_awaited(self) -> bool:
-        """Whether the group has recalled the lock for another client."""
-        return False
-
-    def _send_release(self) -> None:
-        batch = self.group.writes.call(self, RELEASE, self.name, 0, self.token)
-        if self.trace is not None:
-            batch.trace_last(self.trace)
-
-    @property
-    def releasing(self) -> Waiter | None:
-        """The waiter for the lock's pending release, if there is one."""
-        return self._waiter if self.state is RELEASING else None
-
-    def release_by_token(self, waiter: Waiter) -> None:
-        """Release the lock for a caller that knows its LockID, and notify the listener."""
-        listener = self._listener
-        self.release(waiter)
-        if listener is not None:
-            listener.hold_lost(Reason.RELEASED, "")
-
-    def _release_answered(self, status: int) -> None:
-        if status == OK:
-            self._released()
-        elif status == MOVED:
-            self.core.repeat_after(ELSEWHERE_MS, self._release_again)
-        elif status == Status.NOT_HELD and self._waiter is not None and self._released_from is not None:
-            LossQuery(self.group, self.name, self._released_from.number, self.token, self._released_too_late)
-        else:
-            self._released()
-
-    def _released_too_late(self, reason: Reason, text: str) -> None:
-        """Finish the release of a hold that had already ended, and report a loss if the lock had been taken."""
-        assert self._released_from is not None
-        # A session may have seen and acknowledged the loss in the meantime, and then the group no longer lists it.
-        reason, text = self._released_from.loss_of(self.token, self.seq) or (reason, text)
-        if reason in TAKEN:
-            self.reason, self.text = reason, text
-            self._released(LockLost(self.name, self.token, reason, text))
-        else:
-            self._released()
-
-    def _release_failed(self, error: HoldfastError) -> None:
-        waiter, self._waiter = self._waiter, None
-        fail(waiter, error)
-        if isinstance(error, Rejected):
-            self.core.repeat_after(RETRY_MS_MAX, self._release_again)
-
-    def _release_again(self) -> None:
-        assert self._released_from is not None
-        if self.core.closed or self.core.clock() >= self._released_from.until_ms:
-            self._released()
-        else:
-            self.group = self.core.group_of(self.name)
-            self._send_release()
-
-    def _released(self, loss: LockLost | None = None) -> None:
-        """Finish the release, because the group has responded or the lease has expired."""
-        assert self.state is RELEASING
-        self.state = IDLE
-        self._released_from = None
-        waiter, self._waiter = self._waiter, None
-        if loss is None:
-            settle(waiter)
-        else:
-            fail(waiter, loss)
-
-
-class LazyRelease(Hold):
-    """Takes over the grant of a hold in order to release it, so that the hold can be acquired again at once."""
-
-    __slots__ = ("followers",)
-
-    def __init__(self, hold: Hold, within_ms: float) -> None:
-        super().__init__(hold.core, hold.name, hold.ttl_ms, 0, None, None, False)
-        self.followers: list[Callable[[], None]] = []
-        """The callbacks that send the acquires of the same name which wait for this release."""
-        self.state = RELEASING
-        self.group, self.token, self.trace = hold.group, hold.token, hold.trace
-        self._released_from = hold.lease
-        batch = self._batch = self.group.writes.defer(self, self.name, self.token, within_ms)
-        if self.trace is not None:
-            batch.trace_last(self.trace)
-
-    def answered(
-        self, kind: int, status: int, token: int, deadline_ms: int, detail: Any, seq: int, sent_ms: float
-    ) -> None:
-        self.core.round_trip_ms = self.core.now_ms - sent_ms
-        self._release_answered(status)
-        self._resume_followers()
-
-    def failed(self, kind: int, error: HoldfastError) -> None:
-        self._release_failed(error)
-        self._resume_followers()
-
-    def _resume_followers(self) -> None:
-        """Send the waiting acquires after the response or the first error, when an ordinary release returns."""
-        self._batch = None
-        lazy = self.group.writes.lazy
-        if lazy.get(self.name) is self:
-            del lazy[self.name]
-        while self.followers:
-            self.followers.pop(0)()
-
 
 class PlainLease(LockLease):
     """The lease of a single held or awaited lock. The lease number is the sequence number of the acquire."""
@@ -900,10 +601,10 @@ class PlainLease(LockLease):
     def holds_of(self, token: int) -> tuple[Hold, ...]:
         return (self._hold,)
 
-    def attach(self, hold: Hold) -> None:
+    def attach(self, hold: Grant) -> None:
         self.group.held[hold.token] = self
 
-    def detach(self, hold: Hold) -> None:
+    def detach(self, hold: Grant) -> None:
         if hold.token in self.group.held:
             del self.group.held[hold.token]
         self.close()

@@ -14,8 +14,9 @@ from holdfast.protocol.frames import HoldsView, Kind, Options, Reason, Status
 from holdfast.protocol.limits import ANSWERS_PER_CLIENT_MAX, HOLDS_PAGE_MAX
 
 from .client import ClientCore
+from .grant import Grant, LockLease
 from .lease import END, SESSION_RENEWAL_MS_MAX, GroupClient, valid_until
-from .lock import Hold, LockLease
+from .lock import Hold
 from .refusals import refusal, share_pause_ms
 from .runtime import RETRY_MS_MAX, Waiter, fail, settle
 
@@ -275,11 +276,13 @@ class SessionPart(LockLease):
     def holds_of(self, token: int) -> tuple[Hold, ...]:
         return self._holds.get(token, ())
 
-    def attach(self, hold: Hold) -> None:
+    def attach(self, hold: Grant) -> None:
+        assert isinstance(hold, Hold)
         self._holds[hold.token] = (*self._holds.get(hold.token, ()), hold)
         self.group.held[hold.token] = self
 
-    def detach(self, hold: Hold) -> None:
+    def detach(self, hold: Grant) -> None:
+        assert isinstance(hold, Hold)
         self._users.pop(hold, None)
         others = tuple(other for other in self._holds.get(hold.token, ()) if other is not hold)
         if others:
