@@ -324,6 +324,7 @@ class BaseLock(Shared[Taker]):
 
         :meta private:
         """
+        # ``holdfast.Lock.acquire`` inlines this for a new lock. A step that a new lock needs must be added there too.
         self._is_new = False
         hold = self._hold
         core = hold.core
@@ -443,6 +444,7 @@ class BaseLock(Shared[Taker]):
 
         :meta private:
         """
+        # ``holdfast.Lock.release`` inlines this for a valid lock. Keep the branch for HELD the same in both.
         hold = self._hold
         hold.check_clock()
         self._awaits_release = False
