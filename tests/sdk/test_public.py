@@ -32,7 +32,7 @@ RECIPES = {"Claim", "Election", "Leadership", "LockSet", "Once"}
 
 def test_packages_export_exactly_the_expected_names() -> None:
     assert set(holdfast.__all__) == ERRORS | REST | RECIPES
-    assert set(holdfast.sync.__all__) == {"Client", "Lock", "Session", "connect"} | RECIPES
+    assert set(holdfast.sync.__all__) == {"Client", "Lock", "Session", "Watching", "connect"} | RECIPES
     for name in ERRORS:
         assert issubclass(getattr(holdfast, name), holdfast.HoldfastError)
 
@@ -66,6 +66,7 @@ def public(kind: type) -> set[str]:
         (holdfast.LockSet, holdfast.sync.LockSet, set()),
         (holdfast.Leadership, holdfast.sync.Leadership, set()),
         (holdfast.Election, holdfast.sync.Election, set()),
+        (holdfast.Watching, holdfast.sync.Watching, {"aclose"}),
     ],
 )
 def test_sync_classes_have_the_members_of_asyncio_classes(kind: type, threads: type, missing: set[str]) -> None:
@@ -99,7 +100,7 @@ def types_of_threads(client: holdfast.sync.Client) -> None:
         assert_type(lock.token, int)
     assert_type(client.try_lock("a"), holdfast.sync.Lock | None)
     assert_type(client.list("a"), Iterator[holdfast.LockInfo])
-    assert_type(client.watch("a"), Iterator[holdfast.LockInfo])
+    assert_type(client.watch("a"), holdfast.sync.Watching)
     client.lock("a", tll=3)  # type: ignore[call-arg]
     client.lock("a", ttl="3")  # type: ignore[arg-type]
 

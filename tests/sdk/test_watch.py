@@ -205,3 +205,34 @@ async def test_sync_watch_yields_changes(service: Service) -> None:
             return seen
 
     assert await asyncio.to_thread(shown) == [False, True]
+
+
+async def test_blocking_prefix_watch_is_incomplete_until_it_has_yielded_the_locks_of_every_group(
+    service: Service, other: holdfast.Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    names = [name_in(group) for group in (1, 2)]
+    locks = [await other.lock(name).acquire() for name in names]
+    held_back, read = [], core_watch._Part._read
+    monkeypatch.setattr(
+        core_watch._Part, "_read", lambda part: held_back.append(part) if part.group == 2 else read(part)
+    )
+
+    def watch() -> None:
+        with holdfast.sync.connect(service.url, KEY) as client:
+            watching = client.watch(prefix="")
+            assert next(watching).name == names[0]
+            assert not watching.is_complete
+            client._process.link.soon(lambda: [monkeypatch.undo(), *map(read, set(held_back))])
+            assert next(watching).name == names[1]
+            assert watching.is_complete
+            assert repr(watching) == "<holdfast.sync.Watching prefix='' open>"
+            watching.close()
+            assert not watching.is_complete
+            assert repr(watching) == "<holdfast.sync.Watching prefix='' closed>"
+            assert list(watching) == []
+            unclosed = client.watch("a")
+            next(unclosed)
+        assert not unclosed.is_complete
+
+    await asyncio.to_thread(watch)
+    assert all(lock.held for lock in locks)

@@ -22,9 +22,12 @@ class Watching:
         self._watch = Watch(link.core, target, prefix=prefix)
 
     def __repr__(self) -> str:
+        return f"<holdfast.Watching {self._describe()} {'open' if self._watch.lives else 'closed'}>"
+
+    def _describe(self) -> str:
+        """Return the part of the ``repr`` that identifies the watched names."""
         watch = self._watch
-        target = f"prefix={watch.target!r}" if watch.prefix else repr(watch.target)
-        return f"<holdfast.Watching {target} {'open' if watch.lives else 'closed'}>"
+        return f"prefix={watch.target!r}" if watch.prefix else repr(watch.target)
 
     @property
     def is_complete(self) -> bool:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from datetime import tzinfo
 from types import TracebackType
 from typing import Any, Self
@@ -22,6 +22,7 @@ from holdfast.protocol.limits import LIST_PAGE_MAX
 from .lock import Lock
 from .recipes import Claim, Election, LockSet, Once
 from .session import Session
+from .watch import Watching
 
 
 class Client:
@@ -662,7 +663,7 @@ class Client:
         """
         return self._process.iterate(self._client.list(prefix, page=page))
 
-    def watch(self, name: str = "", *, prefix: str | None = None) -> Iterator[LockInfo]:
+    def watch(self, name: str = "", *, prefix: str | None = None) -> Watching:
         """Follow the state of one name, or of all names with a prefix.
 
         The iterator first yields the current state, and then the new state after each change. A slow reader gets only
@@ -682,10 +683,10 @@ class Client:
             ClientClosed: If the client is closed, either now or during the iteration.
         """
 
-        async def watching() -> AsyncIterator[LockInfo]:
+        async def watching() -> holdfast.Watching:
             return self._client.watch(name, prefix=prefix)
 
-        return self._process.iterate(self._process.run(watching()))
+        return Watching(self._process, self._process.run(watching()))
 
     def sessions(self, *, page: int = LIST_PAGE_MAX) -> Iterator[SessionInfo]:
         """Iterate over the sessions of the tenant.

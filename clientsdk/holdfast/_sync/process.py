@@ -7,7 +7,7 @@ import threading
 import time
 import warnings
 import weakref
-from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
+from collections.abc import AsyncIterator, Callable, Coroutine, Generator
 from contextlib import suppress
 from functools import partial
 from typing import Any, Final, Protocol, TypeVar, cast
@@ -130,7 +130,7 @@ class ProcessClient:
         """Run a coroutine on this process's link, and block until it returns."""
         return self.link.run(work)
 
-    def iterate(self, items: AsyncIterator[T]) -> Iterator[T]:
+    def iterate(self, items: AsyncIterator[T]) -> Generator[T, None, None]:
         """Yield the items, blocking for each one."""
         link = self.link
 
