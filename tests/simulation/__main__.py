@@ -17,7 +17,7 @@ from rich.progress import Progress as Bar
 from tests.simulation.plan import Plan, make_plan
 from tests.simulation.progress import Progress
 from tests.simulation.run import run
-from tests.simulation.search import SHARE_MIN, Tally, search
+from tests.simulation.search import SHARE_MIN, Tally, WorkerCrashed, search
 from tests.simulation.shrink import shrink
 
 FAILURES = Path("sim-failures")
@@ -37,7 +37,7 @@ def many(
     keep: Annotated[int, typer.Option(help="failures to stop at")] = 5,
     anew: Annotated[bool, typer.Option(help="do not go on where an interrupted run stopped")] = False,
 ) -> None:
-    """Run SEEDS seeds, and fail if a guarantee is violated or a state is reached too rarely.
+    """Run SEEDS seeds, and fail if a guarantee is violated, a worker crashes or a state is reached too rarely.
 
     An interrupted run resumes from load-reports/sim-FIRST.json if the sources have not changed.
     """
@@ -51,7 +51,13 @@ def many(
         out.print(f"{tally.seeds} seeds were run before: on from seed {tally.following}")
     left = range(tally.following, first + seeds)
     if left and len(tally.failed) < keep:
-        _run_all(progress, left, jobs or os.cpu_count() or 1, keep)
+        try:
+            _run_all(progress, left, jobs or os.cpu_count() or 1, keep)
+        except WorkerCrashed as crash:
+            progress.save()
+            out.print(str(crash), style="red", markup=False)
+            out.print(f"again: python -m tests.simulation replay {tally.following}", markup=False)
+            raise typer.Exit(1) from None
     _summary(tally)
     for failure in tally.failed[:1]:
         _make_small(make_plan(failure.seed), failure.rule)

@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
+import faulthandler
 import gc
 import multiprocessing
 from collections.abc import Callable, Iterable, Iterator
+from contextlib import ExitStack, closing
 from dataclasses import dataclass
+from itertools import cycle
+from multiprocessing.connection import Connection
 
 import msgspec
 import pytest
@@ -188,18 +192,53 @@ class Tally(msgspec.Struct):
         return [what for what in wanted if self.reached.get(what, 0) < self.seeds * SHARE_MIN]
 
 
+class WorkerCrashed(Exception):
+    """A worker process has exited without a verdict on its seed."""
+
+
 def search(seeds: range, jobs: int) -> Iterator[Verdict]:
-    """Run the seeds and yield their verdicts in order."""
+    """Run the seeds and yield their verdicts in order. Raise :class:`WorkerCrashed` if a worker process dies."""
     if jobs == 1:
         yield from map(_run, seeds)
         return
-    with multiprocessing.get_context("spawn").Pool(jobs, _spare_collections) as pool:
-        yield from pool.imap(_run, seeds, chunksize=4)
+    with ExitStack() as running:
+        workers = [running.enter_context(closing(_Worker(seeds[job::jobs]))) for job in range(min(jobs, len(seeds)))]
+        for seed, worker in zip(seeds, cycle(workers)):
+            yield worker.verdict_on(seed)
 
 
-def _spare_collections() -> None:
-    """Freeze the imported modules, so that garbage collections do not have to scan them."""
-    gc.freeze()
+class _Worker:
+    """A process that runs its seeds in order. ``multiprocessing.Pool`` would wait forever for one that has crashed."""
+
+    def __init__(self, seeds: range) -> None:
+        context = multiprocessing.get_context("spawn")
+        self._line, theirs = context.Pipe()
+        self._process = context.Process(target=_work, args=(theirs, _run, seeds), daemon=True)
+        with theirs:
+            self._process.start()
+
+    def verdict_on(self, seed: int) -> Verdict:
+        """Wait for the next verdict, which is the one on ``seed``."""
+        try:
+            verdict: Verdict = self._line.recv()
+        except (EOFError, OSError):
+            self._process.join()
+            code = self._process.exitcode or 0
+            how = f"was killed by signal {-code}" if code < 0 else f"exited with status {code}"
+            raise WorkerCrashed(f"seed {seed}: the worker process {how}") from None
+        return verdict
+
+    def close(self) -> None:
+        self._process.kill()
+        self._process.join()
+        self._line.close()
+
+
+def _work(line: Connection, run_seed: Callable[[int], Verdict], seeds: range) -> None:
+    faulthandler.enable()
+    gc.freeze()  # so that garbage collections do not have to scan the imported modules
+    for seed in seeds:
+        line.send(run_seed(seed))
 
 
 def _run(seed: int) -> Verdict:

@@ -2,18 +2,22 @@
 
 from __future__ import annotations
 
+import multiprocessing
 import os
+import signal
 import subprocess
 import sys
 from dataclasses import replace
 
 import msgspec
 import pytest
+from typer.testing import CliRunner
 
 from holdfast.core import lease, session
-from tests.simulation import progress
+from tests.simulation import progress, search
+from tests.simulation.__main__ import app
 from tests.simulation.plan import RECIPE_STEPS, Plan, make_plan
-from tests.simulation.run import run
+from tests.simulation.run import Verdict, run
 from tests.simulation.search import first_failure
 from tests.simulation.shrink import shrink
 
@@ -102,3 +106,21 @@ def test_violation_is_found_shrunk_and_replayed_from_file(monkeypatch: pytest.Mo
 
 def _size(plan: Plan) -> int:
     return len(plan.faults) + sum(len(steps) for client in plan.clients for steps in client.workers)
+
+
+def dies_at_seed_3(seed: int) -> Verdict:
+    if seed == 3:
+        os.kill(os.getpid(), signal.SIGKILL)
+    return Verdict(seed, "", "", 0.0, {}, [])
+
+
+@pytest.mark.long
+def test_many_reports_the_seed_and_fails_when_a_worker_crashes(tmp_path, monkeypatch) -> None:
+    monkeypatch.setattr(progress, "FOLDER", tmp_path)
+    monkeypatch.setattr(search, "_run", dies_at_seed_3)
+    before = set(multiprocessing.active_children())
+    result = CliRunner().invoke(app, ["many", "--seeds", "8", "--jobs", "2"])
+    assert result.exit_code == 1
+    assert "seed 3: the worker process was killed by signal 9" in result.output
+    assert progress.Progress(0).tally.following == 3
+    assert set(multiprocessing.active_children()) <= before
