@@ -131,7 +131,7 @@ async def _through_http(cluster: LocalCluster, _: str) -> AsyncGenerator[object,
 
 async def _through_grpc(cluster: LocalCluster, _: str) -> AsyncGenerator[object, None]:
     async with grpc.aio.insecure_channel(cluster.grpc_address) as channel:
-        stub = LockServiceStub(channel)  # type: ignore[no-untyped-call]
+        stub = LockServiceStub(channel)  # type: ignore[no-untyped-call]  # generated without types
         metadata = (("authorization", f"Bearer {cluster.api_key}"),)
         async for state in stub.Watch(WatchRequest(prefix=PREFIX), metadata=metadata):
             yield state

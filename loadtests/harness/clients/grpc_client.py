@@ -29,8 +29,8 @@ class GrpcClient:
     def __init__(self, channel: grpc.aio.Channel, api_key: str) -> None:
         self._channel = channel
         self._metadata = (("authorization", f"Bearer {api_key}"),)
-        self._locks = LockServiceStub(channel)  # type: ignore[no-untyped-call]
-        self._sessions = SessionServiceStub(channel)  # type: ignore[no-untyped-call]
+        self._locks = LockServiceStub(channel)  # type: ignore[no-untyped-call]  # generated without types
+        self._sessions = SessionServiceStub(channel)  # type: ignore[no-untyped-call]  # generated without types
 
     async def acquire(
         self, name: str, wait_s: float = 0.0, permits: int = 0, capacity: int = 0, session: str = ""

@@ -129,7 +129,7 @@ class RedisScript:
 async def _execute(client: Redis, command: tuple[Any, ...], *, is_asking: bool) -> Any:
     """Execute a command. With ``is_asking``, a member that is still importing the slot accepts it."""
     if not is_asking:
-        return await client.execute_command(*command)  # type: ignore[no-untyped-call]
+        return await client.execute_command(*command)  # type: ignore[no-untyped-call]  # redis-py has no types for it
     both = client.pipeline(transaction=False)
     both.execute_command("ASKING")
     both.execute_command(*command)

@@ -25,9 +25,9 @@ class Api:
     """Calls RPCs with an API key and a default deadline."""
 
     def __init__(self, channel: Any, key: str) -> None:
-        self._locks: Any = LockServiceStub(channel)  # type: ignore[no-untyped-call]
-        self._sessions: Any = SessionServiceStub(channel)  # type: ignore[no-untyped-call]
-        self._admin: Any = AdminServiceStub(channel)  # type: ignore[no-untyped-call]
+        self._locks: Any = LockServiceStub(channel)  # type: ignore[no-untyped-call]  # generated without types
+        self._sessions: Any = SessionServiceStub(channel)  # type: ignore[no-untyped-call]  # generated without types
+        self._admin: Any = AdminServiceStub(channel)  # type: ignore[no-untyped-call]  # generated without types
         self.metadata = (("authorization", f"Bearer {key}"),)
 
     def locks(self, rpc: str, message: Any, timeout: float = PATIENCE_S) -> Any:
