@@ -6,7 +6,7 @@ import asyncio
 import os
 import socket
 import time
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncIterator
 from typing import Any
 
 import grpc
@@ -39,13 +39,6 @@ from tests.router.grpc.calling import Api
 from tests.router.routers import Node
 
 REQUEST = b"r" * 16
-
-
-@pytest.fixture(scope="module")
-def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Node]:
-    node = Node(tmp_path_factory.mktemp("given-up") / "cluster")
-    yield node
-    assert node.process.stop() == 0
 
 
 @pytest.fixture

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import gc
 import weakref
-from collections.abc import AsyncIterator, Iterator
 
 import pytest
 
@@ -23,20 +22,6 @@ from holdfast_router.operations.requests import (
 )
 from holdfast_router.process import Router
 from tests.router.routers import OTHER, Node
-
-
-@pytest.fixture(scope="module")
-def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Node]:
-    node = Node(tmp_path_factory.mktemp("idle-tenants") / "cluster")
-    yield node
-    assert node.process.stop() == 0
-
-
-@pytest.fixture
-async def router(node: Node) -> AsyncIterator[Router]:
-    router = await node.router()
-    yield router
-    await router.close()
 
 
 def linked(router: Router) -> set[int]:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncIterator
 from typing import Any
 
 import pytest
@@ -59,13 +59,6 @@ from holdfast_router.sdk import watches
 from tests.router.routers import LOCKER, OTHER, PREFIXED, READER, Node
 
 REQUEST = b"r" * 16
-
-
-@pytest.fixture(scope="module")
-def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Node]:
-    node = Node(tmp_path_factory.mktemp("operations") / "cluster")
-    yield node
-    assert node.process.stop() == 0
 
 
 @pytest.fixture
