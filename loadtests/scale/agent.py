@@ -123,9 +123,19 @@ def _next_ms(client: holdfast.sync.Client, url: str, api_key: str, name: str, tt
 
 
 def behind_agent(
-    cluster: LocalCluster, processes: int, locks: int, ttl_s: float, seconds: float, kills: int, idle: int = IDLE_LOCKS
+    cluster: LocalCluster,
+    processes: int,
+    locks: int,
+    ttl_s: float,
+    seconds: float,
+    kills: int,
+    idle: int = IDLE_LOCKS,
+    killed_ttl_s: float | None = None,
 ) -> BehindAgent:
-    """Run the measurement. Renewals come in bursts, so ``seconds`` should be a multiple of a third of the TTL."""
+    """Run the measurement. Renewals come in bursts, so ``seconds`` should be a multiple of a third of the TTL.
+
+    The locks of the killed holders have ``killed_ttl_s`` as their TTL, if it is given.
+    """
     key, settle_s = cluster.api_key, ttl_s / RENEWALS_PER_TTL
     servers = {"router": [cluster.router.pid], "nodes": [node.pid for node in cluster.nodes.values()]}
     empty = _percent(servers, settle_s, seconds)
@@ -136,6 +146,6 @@ def behind_agent(
             holder.await_held()
         holding = _percent({**servers, "agent": [agent.pid]}, settle_s, seconds)
         with holdfast.sync.connect(cluster.url, key) as client:
-            next_ms = [_next_ms(client, url, key, f"killed/{number}", ttl_s) for number in range(kills)]
+            next_ms = [_next_ms(client, url, key, f"killed/{number}", killed_ttl_s or ttl_s) for number in range(kills)]
         still_held = sum(holder.still_held() for holder in holders)
     return BehindAgent(processes, locks, ttl_s, seconds, empty, holding, still_held, next_ms, idle_locks(cluster, idle))
