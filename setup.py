@@ -20,7 +20,7 @@ COMPILED = {
     # core/call is not compiled, because interpreted classes of the router and the agent inherit from it.
     "clientsdk/holdfast": """
         core/channel core/client core/clocks core/delegated core/lease core/lock core/refusals core/runtime core/session
-        core/batch core/claim core/confirmations core/grant core/watch _util/sampling protocol/names
+        core/batch core/claim core/confirmations core/grant core/read_channel core/watch _util/sampling protocol/names
         agent/connection agent/core agent/gathering agent/idle agent/key_client agent/locks agent/quiet protocol/stream
     """,
     "shard/holdfast_shard": """

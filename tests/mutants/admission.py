@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from holdfast.core import channel
+from holdfast.core import read_channel
 from holdfast.core.channel import Batch, ReadChannel, WriteChannel
 from holdfast.protocol import frames
 from holdfast.protocol.frames import PRIORITY, Options
@@ -152,7 +152,7 @@ MUTANTS = (
     ),
     Mutant(
         "the end of another's session sent apart with releases", Promise.NOTHING_LEFT,
-        patch(channel, "is_priority", _prefers_every_end),
+        patch(read_channel, "is_priority", _prefers_every_end),
         (_THROTTLED,),
     ),
     Mutant(

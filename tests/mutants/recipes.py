@@ -14,8 +14,8 @@ from holdfast._client.recipes.election import Election, Leader, Leadership, Obse
 from holdfast._client.recipes.lock_set import LockSet
 from holdfast._client.recipes.once import Once
 from holdfast._client.recipes.parallel import Attempt, Parallel, ask_each
+from holdfast.core.batch import NOBODY, Batch
 from holdfast.core.call import Answer
-from holdfast.core.channel import NOBODY, Batch
 from holdfast.core.finish import Finish
 from holdfast.core.lock import HELD, Hold
 from holdfast.protocol.frames import Kind, MarkKind, Mode, Options, Reason, Status

@@ -11,8 +11,9 @@ from holdfast._client.lock import Lock
 from holdfast._client.negative_cache import NegativeCache
 from holdfast._util import clock
 from holdfast.core import lease as leases
+from holdfast.core.batch import NOBODY, Batch
 from holdfast.core.call import Call
-from holdfast.core.channel import NOBODY, Batch, ReadChannel, WriteChannel
+from holdfast.core.channel import ReadChannel, WriteChannel
 from holdfast.core.client import ClientCore
 from holdfast.core.lease import GroupClient, Lease
 from holdfast.core.lock import Hold, PlainLease, State

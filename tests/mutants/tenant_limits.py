@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from holdfast.core import call, channel, watch
-from holdfast.core.channel import ReadChannel
+from holdfast.core import call, read_channel, watch
+from holdfast.core.read_channel import ReadChannel
 from holdfast_router.admission import priority
 from holdfast_router.admission.large_reads import LargeReads
 from holdfast_router.admission.priority import PriorityBudgets
@@ -41,7 +41,7 @@ MUTANTS = (
     ),
     Mutant(
         "keepalives wait behind delayed batches", Promise.FULL_TIME,
-        patch(channel, "KEEPALIVE_BATCHES_MAX", -1), (_ORDER,),
+        patch(read_channel, "KEEPALIVE_BATCHES_MAX", -1), (_ORDER,),
     ),
     Mutant(
         "kept answers are counted but not weighed", Promise.COUNTED,

@@ -10,10 +10,11 @@ from holdfast.errors import ClientClosed, HoldfastError, OutcomeUnknown, Unavail
 from holdfast.protocol.frames import FIRST_READ, REFUSABLE, Kind, Options, Status, is_priority
 from holdfast.protocol.levels import COORDINATING
 
-from .channel import WriteChannel, earlier_write_unanswered
+from .channel import WriteChannel
 from .client import ClientCore
 from .lease import ELSEWHERE_MS, GroupClient, valid_until
 from .order import ORDERED
+from .read_channel import earlier_write_unanswered
 from .refusals import level_refusal, share_pause_ms
 from .runtime import Waiter, fail, settle
 from .trace import TraceContext

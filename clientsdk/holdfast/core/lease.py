@@ -23,7 +23,8 @@ from holdfast.protocol.frames import (
 from holdfast.protocol.messages import GroupRole, Msg, Refusal, Request
 
 from .batch import NOBODY
-from .channel import OVERDUE_MS, ReadChannel, WriteChannel
+from .channel import WriteChannel
+from .read_channel import OVERDUE_MS, ReadChannel
 from .runtime import RETRY_MS_MAX, UNTIMED, Runtime, Timed, Waiter, Wheel, fail, settle
 from .trace import TraceContext
 

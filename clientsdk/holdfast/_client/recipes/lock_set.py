@@ -18,8 +18,8 @@ import msgspec
 
 from holdfast._transport.base import Connector
 from holdfast._util.arguments import Seconds, ttl_ms_of
-from holdfast.core.channel import THROTTLE_BACKOFF_MS
 from holdfast.core.lock import HELD, LOST, Hold
+from holdfast.core.read_channel import THROTTLE_BACKOFF_MS
 from holdfast.errors import (
     InvalidArgument,
     LockLost,
