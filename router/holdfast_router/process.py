@@ -40,6 +40,7 @@ from .meta.directory import Directory, MetaWatchdog
 from .meta.upgrade import Upgrade
 from .metrics import Metrics
 from .operations import Operations
+from .peers import Peers
 from .sdk.connection import ClientConnection
 from .sdk.listener import ALONE, ClientListener, Routes
 from .sdk.requests import Requests
@@ -92,6 +93,7 @@ class Router:
         self._certificates = CertificateWatch()
         self._certificates.add(tls)
         self.directory = Directory(self._loop.time, meta_silence_s)
+        self.peers = Peers(draw(8).hex())
         self._otlp = otlp
         self.tracer = Tracer(trace_ratio, trace_rate, otlp.send_spans if otlp else None, self._tenant_id)
         self._watchdog = MetaWatchdog(self.directory)
@@ -127,7 +129,7 @@ class Router:
             self.directory, self.limiter, self._budgets, self._groups, self._auditor, self._watches, self._routes,
             self.tracer,
         )  # fmt: skip
-        self._node_connections = self._links(formation, tls, draw(8).hex())
+        self._node_connections = self._links(formation, tls)
         self._groups.start(self._node_connections.live, self._requests.deliver)
         self._status: ClusterStatus = ClusterStatus(self._node_connections, self._account)
         self._listener = self._sdks(formation)
@@ -186,11 +188,11 @@ class Router:
         tenant = self.directory.tenants.get(number)
         return tenant.id if tenant is not None else ""
 
-    def _links(self, formation: FormationFile, tls: Certificates | None, identity: str) -> NodeConnections:
+    def _links(self, formation: FormationFile, tls: Certificates | None) -> NodeConnections:
         return NodeConnections(
             formation.cluster,
             formation.secret,
-            identity,
+            self.peers,
             tls=tls,
             on_up=self._on_node_up,
             on_down=self._on_node_down,
@@ -223,6 +225,7 @@ class Router:
         self._certificates.add(tls)
         acceptor = self._acceptor = self._listener.acceptor(tls)
         self.address = join_address(*await acceptor.listen(host, port))
+        self.peers.listening(self.address)
 
     async def listen_http(
         self, host: str, port: int, tls: Certificates | None, *, cors_origins: Iterable[str] = ()
@@ -295,6 +298,7 @@ class Router:
         self._budgets.close()
         self._watches.close()
         self._routes.close()
+        self.peers.close()
         await self._node_connections.close()
         self._groups.close()
         self._watchdog.close()

@@ -72,6 +72,10 @@ class Msg(enum.IntEnum):
     """Leader to router, before ANSWERS to a traced group request: :class:`holdfast.protocol.tracing.LeaderTimes`."""
     TENANT_IDS = 24
     """Balancer to node, from level 4 on: ``dict[int, str]``, the ids of all tenants by number, for metrics."""
+    ROUTERS = 25
+    """Router to node: its own :class:`holdfast.protocol.relay.RouterRecord`. Node to router: a list of all of them."""
+    RELAY = 26
+    """Router to node, and that node to other routers: :class:`holdfast.protocol.relay.Relayed`."""
 
 
 class Role(enum.StrEnum):

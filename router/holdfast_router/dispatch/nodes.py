@@ -11,7 +11,7 @@ from typing import Any
 import msgspec
 
 from holdfast.protocol.frames import encode
-from holdfast.protocol.levels import KNOWN
+from holdfast.protocol.levels import HARDENED, KNOWN
 from holdfast.protocol.limits import PROTOCOL_VERSION
 from holdfast.protocol.messages import (
     Beat,
@@ -33,6 +33,8 @@ from holdfast.protocol.stream import Connection
 from holdfast.protocol.tls import Certificates, node_name
 from holdfast.servers.links import Dialer
 
+from ..peers import Peers
+
 log = logging.getLogger("holdfast.router")
 
 
@@ -43,7 +45,7 @@ class NodeConnections:
         self,
         cluster: str,
         secret: str,
-        identity: str,
+        peers: Peers,
         *,
         tls: Certificates | None,
         on_up: Callable[[], None],
@@ -59,7 +61,7 @@ class NodeConnections:
     ) -> None:
         self._cluster = cluster
         self._secret = secret
-        self._identity = identity
+        self._peers = peers
         self._tls = tls
         self._on_up = on_up
         self._on_down = on_down
@@ -133,19 +135,20 @@ class NodeConnections:
             connection.receivers[Msg.ANSWERS] = self._on_answers
             connection.receivers[Msg.TIMES] = self._on_times
             self.live[node] = connection
+            if welcome.levels[1] >= HARDENED:
+                self._peers.node_up(node, connection)
             self._on_up()
 
         def on_closed(connection: Connection) -> None:
             if self.live.get(node) is connection:
                 del self.live[node]
+                self._peers.node_down(node)
                 self._on_down(node)
 
-        tls, name = self._tls, node_name(node, self._cluster)
+        tls, name, identity = self._tls, node_name(node, self._cluster), self._peers.me.identity
         return Dialer(
             lambda: self._addresses[node],
-            lambda: Hello(
-                PROTOCOL_VERSION, Role.ROUTER, self._secret, self._cluster, identity=self._identity, levels=KNOWN
-            ),
+            lambda: Hello(PROTOCOL_VERSION, Role.ROUTER, self._secret, self._cluster, identity=identity, levels=KNOWN),
             tls=lambda: tls.toward(name) if tls is not None else None,
             on_welcome=on_welcome,
             on_message=partial(self._received, node),
@@ -166,6 +169,8 @@ class NodeConnections:
             self._on_meta(decode_delta(body))
         elif kind == Msg.BEAT:
             self._on_beat(decode_beat(body))
+        elif kind in (Msg.ROUTERS, Msg.RELAY):
+            self._peers.received(node, kind, body)
         elif kind == Msg.REFUSED:
             refusal = decode_refusal(body)
             if request == 0:

@@ -42,6 +42,7 @@ from holdfast.servers.connections import Acceptor, NewConnections, host_of
 
 from ..formation import Formation
 from .environment import Clocks
+from .relay import Relay
 from .requests import Sender
 from .service import GroupService, Told, read_group_request
 from .timing import Timing
@@ -126,6 +127,7 @@ class Listener:
         self._loop = asyncio.get_running_loop()
         self._turn_end = turn_end()
         self._new = NewConnections("node")
+        self._relay = Relay(self._loop.call_later)
         self._acceptor = Acceptor(
             self._accept, tls=(lambda: tls.listening) if tls is not None else None, on_failed=self._new.log_refused
         )
@@ -193,6 +195,7 @@ class Listener:
         if caller.role == Role.NODE:
             self._on_peer_closed(caller.node, connection)
         elif caller.role in (Role.ROUTER, Role.BALANCER):
+            self._relay.disconnected(caller.identity, connection)
             for service in self._services.values():
                 service.drop_caller(caller)
             for group in self._services:
@@ -216,6 +219,8 @@ class Listener:
             self._on_watch(caller, group, request, body)
         elif kind in (Msg.REQUIRE, Msg.RISE) and caller.role == Role.ROUTER:
             self._on_levels(connection, kind, group, request, body)
+        elif kind in (Msg.ROUTERS, Msg.RELAY) and caller.role == Role.ROUTER:
+            self._on_relay(caller, kind, request, body)
         elif kind == Msg.STATUS:
             self._on_status(connection, request, body)
         elif kind == Msg.TENANT_IDS and caller.role == Role.BALANCER:
@@ -228,6 +233,15 @@ class Listener:
             self._refuse(
                 connection, request, Refusal(Code.BAD_MESSAGE, f"a {caller.role} must not send message kind {kind}")
             )
+
+    def _on_relay(self, caller: Caller, kind: int, request: int, body: bytes) -> None:
+        try:
+            if kind == Msg.ROUTERS:
+                self._relay.described(caller.identity, caller.connection, body)
+            else:
+                self._relay.forward(body)
+        except UNREADABLE as error:
+            self._refuse(caller.connection, request, Refusal(Code.BAD_MESSAGE, f"invalid message for routers: {error}"))
 
     def _on_tenant_ids(self, connection: Connection, request: int, body: bytes) -> None:
         try:
@@ -364,6 +378,8 @@ class Listener:
             for kind, said in self._greeting():
                 connection.send(kind, 0, 0, said)
             connection.send(Msg.ROLES, 0, 0, encode(self._roles()))
+            if hello.identity:  # a node that announces its address uses this role without an identity
+                self._relay.connected(hello.identity, connection)
         elif hello.role == Role.BALANCER:
             connection.send(Msg.ROLES, 0, 0, encode(self._roles()))
             self._on_balancer()

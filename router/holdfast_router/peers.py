@@ -1,0 +1,204 @@
+"""The other routers of the cluster, and the exchange of messages with them through the nodes (ADR 13)."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import itertools
+import logging
+import socket
+from collections import defaultdict
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass, field
+from typing import Final, Generic, TypeVar
+
+from msgspec.structs import replace
+
+from holdfast.protocol.frames import UNREADABLE, decoder, encode
+from holdfast.protocol.messages import Msg
+from holdfast.protocol.relay import (
+    PAYLOAD_BYTES_MAX,
+    Purpose,
+    Relayed,
+    RouterRecord,
+    RouterState,
+    decode_relayed,
+    decode_routers,
+)
+from holdfast.protocol.stream import Connection
+
+GATHER_S: Final = 1.0
+"""The default time for which a router waits for the responses of the others."""
+
+Q = TypeVar("Q")
+R = TypeVar("R")
+
+log = logging.getLogger("holdfast.router")
+
+
+class Notice(Generic[Q]):
+    """A kind of message that has no response. Later releases may only append fields with defaults to its type."""
+
+    def __init__(self, name: str, content: type[Q]) -> None:
+        self.name = name
+        self.decode = decoder(content)
+
+
+class Query(Generic[Q, R]):
+    """A kind of request and its response. Later releases may only append fields with defaults to their types."""
+
+    def __init__(self, name: str, request: type[Q], response: type[R]) -> None:
+        self.name = name
+        self.decode_request = decoder(request)
+        self.decode_response = decoder(response)
+
+
+@dataclass
+class Gathered(Generic[R]):
+    """The responses of the routers to one query."""
+
+    responses: dict[RouterRecord, R] = field(default_factory=dict)
+    """The response of each router that responded, beginning with this router's own."""
+    missing: list[RouterRecord] = field(default_factory=list)
+    """The routers that are down, did not respond in time, or run a release that cannot respond."""
+
+
+class Peers:
+    """Tracks the cluster's routers, and sends them notices and queries. Delivery is not guaranteed."""
+
+    def __init__(self, identity: str) -> None:
+        self.me = RouterRecord(identity, socket.gethostname())
+        self._links: dict[int, Connection] = {}
+        """The connections to the nodes that relay messages."""
+        self._lists: dict[int, list[RouterRecord]] = {}
+        """The routers that each of those nodes has listed."""
+        self._listeners: dict[str, Callable[[str, bytes], None]] = {}
+        self._handlers: dict[str, Callable[[bytes], bytes]] = {}
+        self._pending: dict[tuple[str, int], asyncio.Future[bytes | None]] = {}
+        self._numbers = itertools.count(1)
+
+    def others(self) -> list[RouterRecord]:
+        """Return the other routers that are up or have failed recently, sorted by name.
+
+        A failed router is omitted once another router has taken over its host and address.
+        """
+        best: dict[str, RouterRecord] = {}
+        for record in itertools.chain.from_iterable(self._lists.values()):
+            best[record.identity] = max(record, best.get(record.identity, record), key=_authority)
+        best.pop(self.me.identity, None)
+        running = [each for each in best.values() if each.state is RouterState.UP]
+        taken = {(each.host, each.address) for each in (self.me, *running)}
+        failed = {(each.host, each.address): each for each in best.values() if each.state is RouterState.DOWN}
+        listed = [*running, *(each for place, each in failed.items() if place not in taken)]
+        return sorted(listed, key=lambda each: (each.name, each.identity))
+
+    def listen(self, notice: Notice[Q], listener: Callable[[str, Q], None]) -> None:
+        """Call ``listener`` with the sender's identity and the content of each such notice from another router."""
+        self._listeners[notice.name] = lambda sender, payload: listener(sender, notice.decode(payload))
+
+    def publish(self, notice: Notice[Q], content: Q) -> None:
+        """Send a notice to all other routers."""
+        receivers = [each.identity for each in self.others()]
+        if receivers:
+            self._send(receivers, Purpose.NOTICE, notice.name, 0, encode(content))
+
+    def serve(self, query: Query[Q, R], handler: Callable[[Q], R]) -> None:
+        """Respond to each such query, including this router's own, with the result of ``handler``."""
+        self._handlers[query.name] = lambda payload: encode(handler(query.decode_request(payload)))
+
+    async def gather(self, query: Query[Q, R], request: Q, timeout_s: float = GATHER_S) -> Gathered[R]:
+        """Send a query to all routers, including this one, and return the responses that arrive in time."""
+        payload, others, number = encode(request), self.others(), next(self._numbers)
+        gathered: Gathered[R] = Gathered({self.me: query.decode_response(self._handlers[query.name](payload))})
+        reached = self._send([each.identity for each in others], Purpose.REQUEST, query.name, number, payload)
+        futures = {identity: asyncio.get_running_loop().create_future() for identity in reached}
+        self._pending.update(((identity, number), future) for identity, future in futures.items())
+        try:
+            if futures:
+                await asyncio.wait(futures.values(), timeout=timeout_s)
+        finally:
+            for identity in futures:
+                del self._pending[identity, number]
+        for router in others:
+            future = futures.get(router.identity)
+            if future is not None and future.done() and (response := future.result()) is not None:
+                with contextlib.suppress(*UNREADABLE):
+                    gathered.responses[router] = query.decode_response(response)
+        gathered.missing = [router for router in others if router not in gathered.responses]
+        return gathered
+
+    def listening(self, address: str) -> None:
+        """Tell the other routers on which address this one listens for SDKs."""
+        self._describe(replace(self.me, address=address))
+
+    def close(self) -> None:
+        """Announce an orderly shutdown, so that the other routers do not report this one as failed."""
+        self._describe(replace(self.me, state=RouterState.STOPPED))
+
+    # From the connections to the nodes.
+
+    def node_up(self, node: int, connection: Connection) -> None:
+        """Start using a node that relays messages."""
+        self._links[node] = connection
+        connection.send(Msg.ROUTERS, 0, 0, encode(self.me))
+
+    def node_down(self, node: int) -> None:
+        self._links.pop(node, None)
+        self._lists.pop(node, None)
+
+    def received(self, node: int, kind: int, body: bytes) -> None:
+        """Handle a ROUTERS or RELAY message from a node."""
+        if kind == Msg.ROUTERS:
+            self._lists[node] = decode_routers(body)
+            return
+        # The connection also carries lock operations, so no error in another router's message may close it.
+        try:
+            self._handle(decode_relayed(body))
+        except Exception:
+            log.exception("could not handle a message from another router")
+
+    def _handle(self, message: Relayed) -> None:
+        if message.purpose is Purpose.REQUEST:
+            self._respond(message)
+        elif message.purpose is Purpose.NOTICE:
+            if message.topic in self._listeners:
+                self._listeners[message.topic](message.sender, message.payload)
+        elif (future := self._pending.get((message.sender, message.number))) is not None and not future.done():
+            future.set_result(message.payload if message.purpose is Purpose.RESPONSE else None)
+
+    def _respond(self, request: Relayed) -> None:
+        sent: list[str] = []
+        try:
+            if request.topic in self._handlers:
+                payload = self._handlers[request.topic](request.payload)
+                sent = self._send([request.sender], Purpose.RESPONSE, request.topic, request.number, payload)
+        finally:
+            if not sent:
+                self._send([request.sender], Purpose.FAILURE, request.topic, request.number, b"")
+
+    def _describe(self, record: RouterRecord) -> None:
+        self.me = record
+        for connection in self._links.values():
+            connection.send_now(Msg.ROUTERS, 0, 0, encode(record))
+
+    def _send(self, receivers: Iterable[str], purpose: Purpose, topic: str, number: int, payload: bytes) -> list[str]:
+        """Send a message to each receiver through one node that reaches it. Return the receivers that have one."""
+        if len(payload) > PAYLOAD_BYTES_MAX:
+            log.warning("a message for other routers is too large", extra={"topic": topic, "bytes": len(payload)})
+            return []
+        left = set(receivers)
+        by_node: defaultdict[int, list[str]] = defaultdict(list)
+        for node, records in self._lists.items():
+            for record in () if self._links[node].paused else records:
+                if record.identity in left and record.is_peer and record.state is RouterState.UP:
+                    left.remove(record.identity)
+                    by_node[node].append(record.identity)
+        for node, reached in by_node.items():
+            message = Relayed(self.me.identity, reached, purpose, topic, number, payload)
+            self._links[node].send(Msg.RELAY, 0, 0, encode(message))
+        return list(itertools.chain.from_iterable(by_node.values()))
+
+
+def _authority(record: RouterRecord) -> tuple[int, bool, bool]:
+    """Rank the records that different nodes have of one router. The most complete record of a running router wins."""
+    return record.state, record.is_peer, bool(record.address)

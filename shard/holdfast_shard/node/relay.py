@@ -1,0 +1,75 @@
+"""Lists the routers that are connected to this node, and forwards their messages to each other (ADR 13)."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Final
+
+from msgspec.structs import replace
+
+from holdfast.protocol.frames import encode
+from holdfast.protocol.messages import Msg
+from holdfast.protocol.relay import REMEMBERED_S, RouterRecord, RouterState, decode_relayed, decode_router
+from holdfast.protocol.stream import Connection
+from holdfast.servers.connections import host_of
+
+DEPARTED_MAX: Final = 256
+"""The maximum number of disconnected routers that a node remembers."""
+
+
+class Relay:
+    """Keeps the list of routers, and sends it to each router that has described itself whenever it changes."""
+
+    def __init__(self, call_later: Callable[[float, Callable[[], None]], object]) -> None:
+        self._call_later = call_later
+        self._connected: dict[str, tuple[Connection, RouterRecord]] = {}
+        self._departed: dict[str, RouterRecord] = {}
+
+    def connected(self, identity: str, connection: Connection) -> None:
+        """Add a router. It counts as a router of an earlier release until it describes itself."""
+        self._connected[identity] = connection, RouterRecord(identity, host_of(connection), is_peer=False)
+        self._departed.pop(identity, None)
+        self._announce()
+
+    def described(self, identity: str, connection: Connection, body: bytes) -> None:
+        """Store a router's description of itself. Raise one of ``UNREADABLE`` if it is malformed."""
+        record = decode_router(body)
+        if self._is_current(identity, connection):
+            self._connected[identity] = connection, replace(record, identity=identity)
+            self._announce()
+
+    def disconnected(self, identity: str, connection: Connection) -> None:
+        if not self._is_current(identity, connection):
+            return
+        _, record = self._connected.pop(identity)
+        # Routers of earlier releases do not announce a shutdown, so their departure does not indicate a failure.
+        if record.is_peer:
+            if record.state is RouterState.UP:
+                record = replace(record, state=RouterState.DOWN)
+            self._departed[identity] = record
+            if len(self._departed) > DEPARTED_MAX:
+                del self._departed[next(iter(self._departed))]
+            self._call_later(REMEMBERED_S, lambda: self._forget(record))
+        self._announce()
+
+    def forward(self, body: bytes) -> None:
+        """Send a message to those of its receivers that are reading. Raise one of ``UNREADABLE`` if it is malformed."""
+        for receiver in decode_relayed(body).receivers:
+            connection, _ = self._connected.get(receiver, (None, None))
+            if connection is not None and not connection.paused:
+                connection.send(Msg.RELAY, 0, 0, body)
+
+    def _is_current(self, identity: str, connection: Connection) -> bool:
+        """Return whether this is the router's latest connection. A router can reconnect before its old one closes."""
+        return identity in self._connected and self._connected[identity][0] is connection
+
+    def _forget(self, record: RouterRecord) -> None:
+        if self._departed.get(record.identity) is record:
+            del self._departed[record.identity]
+            self._announce()
+
+    def _announce(self) -> None:
+        body = encode([*(record for _, record in self._connected.values()), *self._departed.values()])
+        for connection, record in self._connected.values():
+            if record.is_peer:
+                connection.send(Msg.ROUTERS, 0, 0, body)
