@@ -21,6 +21,7 @@ from .expiring import expiring
 from .growth import growth
 from .million import million
 from .names import names
+from .reuse import reuse
 from .rows import memory
 from .sessions import sessions
 from .sharding import sharding
@@ -86,6 +87,10 @@ def parse_options(words: Sequence[str] | None) -> argparse.Namespace:
         "agent", "measure the cost of idle holders behind an agent, and the hand-off from a killed holder",
         processes=64, locks=20, ttl=30.0, seconds=30.0, kills=30,
     )  # fmt: skip
+    what(
+        "reuse", "measure the share of the grants that an agent makes by itself when names are reused",
+        count=4000, processes=8, seconds=10.0,
+    )  # fmt: skip
     what("rows", "measure the memory that a held lock takes in a replica", count=200_000)
     what("million", "measure the longest pauses while many locks are held and written to snapshots", count=1_000_000)
     what(
@@ -133,6 +138,7 @@ IN_ONE_CLUSTER: dict[str, Callable[[LocalCluster, argparse.Namespace], Figures]]
     "sessions": lambda cluster, of: sessions(cluster, of.count, of.processes, of.ttl, of.seconds),
     "expiring": lambda cluster, of: expiring(cluster, of.count, of.rounds),
     "agent": lambda cluster, of: behind_agent(cluster, of.processes, of.locks, of.ttl, of.seconds, of.kills),
+    "reuse": lambda cluster, of: reuse(cluster, of.count, of.processes, of.seconds),
     "million": lambda cluster, of: million(cluster, of.count),
     "locks": lambda cluster, of: by_locks(cluster, sorted(of.levels), of.repetitions, of.seconds),
 }

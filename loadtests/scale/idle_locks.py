@@ -50,7 +50,7 @@ class IdleLocks(msgspec.Struct, frozen=True):
         )
 
 
-def _counts(url: str) -> dict[str, Any]:
+def agent_counts(url: str) -> dict[str, Any]:
     """Return the agent's status for its only API key."""
     splitter = Splitter()
     with open_socket(url.partition("://")[2], 0, TIMEOUT_S) as stream:
@@ -91,9 +91,9 @@ def idle_locks(cluster: LocalCluster, count: int) -> IdleLocks:
         empty_mb = _memory_mb(process)
         for _ in range(2):  # The agent keeps a lock from its second use.
             _use(client, count)
-        full_mb, before = _memory_mb(process), _counts(url)
+        full_mb, before = _memory_mb(process), agent_counts(url)
         _reload(process)
-        _counts(url)  # This waits for the new run.
+        agent_counts(url)  # This waits for the new run.
         _use(client, count)
-        granted_here = _counts(url)["granted_here"] - before["granted_here"]
+        granted_here = agent_counts(url)["granted_here"] - before["granted_here"]
         return IdleLocks(before["idle"], empty_mb, full_mb, _memory_mb(process), granted_here)

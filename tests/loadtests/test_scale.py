@@ -18,6 +18,7 @@ from loadtests.scale.expiring import expiring
 from loadtests.scale.holders import Holders, HoldersFailed
 from loadtests.scale.names import names
 from loadtests.scale.probe import Probe
+from loadtests.scale.reuse import reuse
 from loadtests.scale.rows import memory
 from loadtests.scale.sessions import sessions
 from loadtests.scale.waiters import waiters
@@ -54,6 +55,14 @@ async def test_all_waiters_get_the_same_number_of_turns(cluster: LocalCluster) -
     assert all(turns.cpu_us > 0 and turns.hand_off_ms for turns in (*seen.few, *seen.many))
     assert seen.long.grants_max - seen.long.grants_min <= 1, "first come, first served"
     assert "5 clients got" in seen.line
+
+
+def test_agent_grants_reused_names_by_itself(cluster: LocalCluster) -> None:
+    seen = reuse(cluster, 20, processes=2, seconds=0.2)
+    assert 0 < seen.in_turn.granted_here <= seen.in_turn.grants == 60
+    assert seen.shared.granted_here < seen.shared.grants
+    assert "with 20 names in turn" in seen.line
+    assert comes_to_hold(cluster, 0)
 
 
 def test_sessions_are_kept_alive(cluster: LocalCluster) -> None:

@@ -1,0 +1,88 @@
+"""Measure the share of the grants that an agent makes by itself when processes reuse lock names."""
+
+from __future__ import annotations
+
+import multiprocessing
+import time
+from collections.abc import Callable
+from concurrent.futures import ProcessPoolExecutor
+from functools import partial
+from random import Random
+
+import msgspec
+
+import holdfast.sync
+from holdfast.cluster import LocalCluster
+from loadtests.harness.local_agent import local_agent
+
+from .idle_locks import agent_counts
+
+WORK_S = 0.01
+SHARED_NAMES = 100
+ROUNDS = 3
+"""The number of measured rounds over the names that are used in turn."""
+
+
+class Share(msgspec.Struct, frozen=True):
+    """A number of grants, and how many of them the agent made without contacting the service."""
+
+    grants: int
+    granted_here: int
+
+    def __str__(self) -> str:
+        return f"{self.granted_here:,} of {self.grants:,} ({self.granted_here / self.grants:.1%})"
+
+
+class Reuse(msgspec.Struct, frozen=True):
+    """The results of the measurement.
+
+    Attributes:
+        in_turn: One process uses ``count`` names in turn, after it has used each of them twice.
+        shared: ``processes`` processes choose among ``SHARED_NAMES`` names at random. Their first uses count too.
+    """
+
+    count: int
+    in_turn: Share
+    processes: int
+    shared: Share
+
+    @property
+    def line(self) -> str:
+        return (
+            f"granted by the agent itself: {self.in_turn} with {self.count:,} names in turn, and {self.shared} when "
+            f"{self.processes} processes share {SHARED_NAMES} names with {WORK_S * 1000:.0f} ms of work"
+        )
+
+
+def _share(url: str, use: Callable[[], int]) -> Share:
+    """Call ``use``, which returns its number of grants, and count those that the agent made by itself."""
+    before = agent_counts(url)["granted_here"]
+    return Share(use(), agent_counts(url)["granted_here"] - before)
+
+
+def _use_in_turn(client: holdfast.sync.Client, count: int, rounds: int) -> int:
+    for number in range(count * rounds):
+        client.lock(f"turn/{number % count}").acquire().release()
+    return count * rounds
+
+
+def _use_at_random(url: str, api_key: str, seconds: float, seed: int) -> int:
+    rng, grants = Random(seed), 0
+    with holdfast.sync.connect(url, api_key) as client:
+        until = time.monotonic() + seconds
+        while time.monotonic() < until:
+            with client.lock(f"shared/{rng.randrange(SHARED_NAMES)}"):
+                time.sleep(WORK_S)
+            grants += 1
+    return grants
+
+
+def reuse(cluster: LocalCluster, count: int, processes: int, seconds: float) -> Reuse:
+    """Run both measurements with a new agent."""
+    with local_agent(cluster) as (_, url), holdfast.sync.connect(url, cluster.api_key) as client:
+        _use_in_turn(client, count, 2)  # The agent keeps a lock from its second use.
+        in_turn = _share(url, partial(_use_in_turn, client, count, ROUNDS))
+        with ProcessPoolExecutor(processes, multiprocessing.get_context("spawn")) as pool:
+            use = partial(_use_at_random, url, cluster.api_key, seconds)
+            shared = _share(url, lambda: sum(pool.map(use, range(processes))))
+    return Reuse(count, in_turn, processes, shared)
