@@ -77,11 +77,12 @@ def test_agent_keeps_locks_of_idle_processes_and_releases_those_of_killed_ones(m
     with LocalCluster(shape=Shape(1, 1, 1)) as cluster:
         # A preloaded fork cannot reload. Another environment starts the agent in a new interpreter.
         monkeypatch.setenv("NEW_INTERPRETER", "1")
-        seen = behind_agent(cluster, processes=3, locks=2, ttl_s=2.0, seconds=0.7, kills=2, idle=50)
+        # The leases of the killed holders outlast the test, so only the agent can pass their locks on.
+        seen = behind_agent(cluster, processes=3, locks=2, ttl_s=2.0, seconds=0.7, kills=2, idle=50, killed_ttl_s=3600)
     assert seen.still_held == 6
     assert all(seen.holding[part] > 0 for part in ("router", "nodes", "agent")), "even below a clock tick"
     assert len(seen.next_ms) == 2
-    assert all(0 < took_ms < 1300 for took_ms in seen.next_ms), "sooner than a lease can expire"
+    assert all(took_ms > 0 for took_ms in seen.next_ms), "only after the kill"
     assert "6 still held; from kill -9" in seen.line
     assert 0 < seen.reused.idle <= 50
     assert 0 < seen.reused.full_mb < 100
