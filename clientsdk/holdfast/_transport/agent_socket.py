@@ -1,4 +1,8 @@
-"""A blocking connection to the agent."""
+"""A blocking connection to the agent.
+
+This module must not be compiled. Compiled code would start to wait without first running the handler of a signal that
+has arrived during the send.
+"""
 
 from __future__ import annotations
 
