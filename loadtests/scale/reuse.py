@@ -5,7 +5,7 @@ from __future__ import annotations
 import multiprocessing
 import time
 from collections.abc import Callable
-from concurrent.futures import ProcessPoolExecutor
+from concurrent.futures import ProcessPoolExecutor, ThreadPoolExecutor
 from functools import partial
 from random import Random
 
@@ -15,7 +15,7 @@ import holdfast.sync
 from holdfast.cluster import LocalCluster
 from loadtests.harness.local_agent import local_agent
 
-from .idle_locks import agent_counts
+from .idle_locks import THREADS, agent_counts
 
 WORK_S = 0.01
 SHARED_NAMES = 100
@@ -37,7 +37,7 @@ class Reuse(msgspec.Struct, frozen=True):
     """The results of the measurement.
 
     Attributes:
-        in_turn: One process uses ``count`` names in turn, after it has used each of them twice.
+        in_turn: One process uses ``count`` names in turn, after its threads have used each of them twice.
         shared: ``processes`` processes choose among ``SHARED_NAMES`` names at random. Their first uses count too.
     """
 
@@ -60,10 +60,14 @@ def _share(url: str, use: Callable[[], int]) -> Share:
     return Share(use(), agent_counts(url)["granted_here"] - before)
 
 
-def _use_in_turn(client: holdfast.sync.Client, count: int, rounds: int) -> int:
-    for number in range(count * rounds):
-        client.lock(f"turn/{number % count}").acquire().release()
-    return count * rounds
+def _use(client: holdfast.sync.Client, number: int) -> None:
+    client.lock(f"turn/{number}").acquire().release()
+
+
+def _use_in_turn(client: holdfast.sync.Client, count: int) -> int:
+    for number in range(count * ROUNDS):
+        _use(client, number % count)
+    return count * ROUNDS
 
 
 def _use_at_random(url: str, api_key: str, seconds: float, seed: int) -> int:
@@ -79,9 +83,12 @@ def _use_at_random(url: str, api_key: str, seconds: float, seed: int) -> int:
 
 def reuse(cluster: LocalCluster, count: int, processes: int, seconds: float) -> Reuse:
     """Run both measurements with a new agent."""
-    with local_agent(cluster) as (_, url), holdfast.sync.connect(url, cluster.api_key) as client:
-        _use_in_turn(client, count, 2)  # The agent keeps a lock from its second use.
-        in_turn = _share(url, partial(_use_in_turn, client, count, ROUNDS))
+    with local_agent(cluster) as (_agent, url), holdfast.sync.connect(url, cluster.api_key) as client:
+        # The agent keeps a lock from its second use, for half its TTL. Threads finish a round well within that time.
+        with ThreadPoolExecutor(THREADS) as threads:
+            for _ in range(2):
+                list(threads.map(partial(_use, client), range(count)))
+        in_turn = _share(url, partial(_use_in_turn, client, count))
         with ProcessPoolExecutor(processes, multiprocessing.get_context("spawn")) as pool:
             use = partial(_use_at_random, url, cluster.api_key, seconds)
             shared = _share(url, lambda: sum(pool.map(use, range(processes))))
