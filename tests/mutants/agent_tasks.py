@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from holdfast._transport.agent_tasks import AgentTasks
-from holdfast.core.agent_task_hold import TaskHold
+from holdfast._transport.agent_tasks import AgentTasks, TaskHold
 
 from .mutant import Mutant, Promise, Selection, patch
 

@@ -7,9 +7,8 @@ from typing import Any
 
 from holdfast._client import lock
 from holdfast._client.base_lock import BaseLock, without_steal
-from holdfast._transport.agent_tasks import AgentTasks, LinkWithAgent
+from holdfast._transport.agent_tasks import AgentTasks, LinkWithAgent, TaskHold
 from holdfast._util.clock import boottime_ms
-from holdfast.core.agent_task_hold import TaskHold
 from holdfast.core.lock import IDLE, RELEASING, Hold
 from holdfast.errors import HoldfastError, Unavailable
 from holdfast.protocol.frames import Mode

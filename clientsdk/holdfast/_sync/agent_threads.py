@@ -12,11 +12,11 @@ import secrets
 import sys
 import threading
 import time
-import weakref
 from collections.abc import Awaitable, Callable, Coroutine, Generator
 from functools import partial
 from math import inf
 from typing import TYPE_CHECKING, Any, Final, TypeVar, cast
+from weakref import WeakSet
 
 from holdfast._transport.agent_socket import AgentConnection
 from holdfast._transport.base import log
@@ -98,8 +98,7 @@ class AgentLink:
         self._news = Teller("holdfast news")
         self._callbacks = Teller("holdfast callbacks")
         self._listeners: list[Callable[[bool], object]] = []
-        self._connections: set[weakref.ref[AgentConnection]] = set()
-        """All connections. The callback of a ``WeakSet`` would be Python code (see :mod:`holdfast.core.agent`)."""
+        self._connections: WeakSet[AgentConnection] = WeakSet()
         hello = Hello(PROTOCOL_VERSION, Role.PROCESS, api_key, identity=secrets.token_hex(16), agent="holdfast-python")
         this_process()
         notice_end()
@@ -145,7 +144,7 @@ class AgentLink:
 
     async def dial(self, limit_ms: float, on_lost: Callable[[Lost], None]) -> Connection:
         connection = AgentConnection(self.path, limit_ms / 1000, on_lost)
-        self._connections.add(weakref.ref(connection, self._connections.discard))
+        self._connections.add(connection)
         return connection
 
     async def pause(self, delay_ms: float) -> None:
@@ -272,6 +271,5 @@ class AgentLink:
         self.core.forked()
         # Also close the connections that other threads were using. A copy in this child would hide the parent's exec
         # from the agent.
-        for reference in [*self._connections]:
-            if (connection := reference()) is not None:
-                connection.close()
+        for connection in [*self._connections]:
+            connection.close()

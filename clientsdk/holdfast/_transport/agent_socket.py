@@ -1,8 +1,4 @@
-"""A blocking connection to the agent.
-
-This module must not be compiled. Compiled code would start to wait without first running the handler of a signal that
-has arrived during the send.
-"""
+"""A blocking connection to the agent."""
 
 from __future__ import annotations
 

@@ -8,15 +8,25 @@ import time
 from typing import Final
 
 _HAS_CLOCKS: Final = hasattr(time, "clock_gettime")
-_LEASE_CLOCK: Final[int] = getattr(time, "CLOCK_MONOTONIC" if sys.platform == "darwin" else "CLOCK_BOOTTIME", -1)
-"""The system's clock that, unlike ``time.monotonic``, includes time spent in suspend, or -1 if there is none."""
 
+if _HAS_CLOCKS and hasattr(time, "CLOCK_BOOTTIME"):
 
-def boottime_ms() -> float:
-    """Return the monotonic time in milliseconds, including time spent in suspend if the system can measure it."""
-    if _LEASE_CLOCK < 0:
+    def boottime_ms() -> float:
+        """Return the time in milliseconds. Unlike ``time.monotonic``, CLOCK_BOOTTIME includes time spent in suspend."""
+        return time.clock_gettime(time.CLOCK_BOOTTIME) * 1000.0
+
+elif _HAS_CLOCKS and sys.platform == "darwin":
+
+    def boottime_ms() -> float:
+        """Return the time in milliseconds. Unlike ``time.monotonic``, this macOS clock includes time spent in
+        suspend."""
+        return time.clock_gettime(time.CLOCK_MONOTONIC) * 1000.0
+
+else:
+
+    def boottime_ms() -> float:
+        """Return the monotonic time in milliseconds."""
         return time.monotonic() * 1000.0
-    return time.clock_gettime(_LEASE_CLOCK) * 1000.0
 
 
 def wall_ms() -> float:

@@ -4,8 +4,7 @@ This module does no I/O and has no clock of its own. Its steps are coroutines th
 transport runs a step to completion in the calling thread, and an asyncio transport runs it as a task.
 
 The core has no mutex, because a signal handler may use it in the middle of any call. It relies on single operations on
-lists and dictionaries being atomic. Compiled code frees the old value of an attribute before it stores the new one, so
-freeing a value must not run Python code if another thread may use that attribute.
+lists and dictionaries being atomic.
 """
 
 from __future__ import annotations
@@ -17,6 +16,7 @@ from heapq import heappop, heappush
 from itertools import count
 from math import inf
 from typing import Final, Protocol
+from weakref import WeakValueDictionary
 
 from holdfast.errors import (
     ClientClosed,
@@ -32,7 +32,6 @@ from holdfast.protocol.agent import AgentMsg, Claim, Lost, Release, decode_claim
 from holdfast.protocol.frames import Options, Reason, encode
 
 from .agent_hold import LOOK_LIMIT_MS, AgentHold
-from .agent_lost import LostHolds
 from .agent_pool import READ_MS, RETRY_MS, RETRY_MS_MAX, AgentPool, Connection, Dialer, NotHeard, Releasing, Step, Way
 from .client import LOOK_MS
 from .clocks import JUMP_MS, Clocks
@@ -115,7 +114,7 @@ class AgentCore:
         self.asked: set[AgentHold] = set()
         self.held: dict[tuple[str, int], AgentHold] = {}
         """The holds by name and token, including those that are being released."""
-        self.lost = LostHolds()
+        self.lost: WeakValueDictionary[tuple[str, int], AgentHold] = WeakValueDictionary()
         """The lost holds, kept so that they can still be released by LockID."""
         self.breaking: set[tuple[str, int]] = set()
         """The names and tokens of the lost holds that this client is about to break."""
@@ -466,7 +465,7 @@ class AgentCore:
         for key, hold in self._unreleased():
             await self.send_reliably(AgentMsg.RELEASE, encode(Release(*key)), self.timeout_ms, hold)
             self.held.pop(key, None)
-            self.lost.discard(key)
+            self.lost.pop(key, None)
         self.end()
 
     def _lose_all(self) -> None:
@@ -475,7 +474,8 @@ class AgentCore:
             hold.lose(Reason.RELEASED, "the client was closed")
 
     def _unreleased(self) -> list[tuple[tuple[str, int], AgentHold]]:
-        return [((hold.name, hold.token), hold) for hold in self.lost.holds() if hold.state is LOST]
+        found = [reference() for reference in self.lost.valuerefs()]
+        return [((hold.name, hold.token), hold) for hold in found if hold is not None and hold.state is LOST]
 
     def end(self) -> None:
         """Disconnect without waiting. Locks that :meth:`close` has not released are released in the background."""

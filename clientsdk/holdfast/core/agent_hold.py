@@ -10,9 +10,11 @@ one. When that deadline has passed, the state of the lock is unknown until the a
 
 from __future__ import annotations
 
+from collections.abc import Awaitable, Callable
 from functools import partial
 from math import inf
-from typing import TYPE_CHECKING, Final
+from typing import Final, Protocol
+from weakref import WeakValueDictionary
 
 from msgspec.structs import astuple
 
@@ -21,16 +23,13 @@ from holdfast.protocol.agent import Acquire, AgentMsg, ClaimedHold, Look, Releas
 from holdfast.protocol.frames import Options, Reason, encode
 from holdfast.protocol.limits import WAIT_MS_MAX
 
-from .agent_lost import Anchor
-from .agent_pool import RETRY_MS, ConnectionLost, NotHeard, Way
+from .agent_pool import RETRY_MS, AgentPool, ConnectionLost, NotHeard, Releasing, Step, Way
+from .backend import Backend
 from .call import Nobody
 from .lease import NO_REASON
 from .lock import ASKED, HELD, IDLE, LOST, RELEASING, Listener, SessionOfLocks, State
 from .runtime import Waiter, fail, settle
 from .trace import TraceContext
-
-if TYPE_CHECKING:
-    from .agent import AgentCore
 
 REFRESH_AFTER: Final = 1 / 3
 """The fraction of the remaining lease time after which the client's timer requests a new deadline."""
@@ -49,6 +48,36 @@ _RELEASE: Final = int(AgentMsg.RELEASE)
 _QUIET_RELEASE: Final = int(AgentMsg.QUIET_RELEASE)
 
 
+class HoldOwner(Backend, Protocol):
+    """The members of :class:`holdfast.core.agent.AgentCore` that a hold uses. That class documents them."""
+
+    pool: AgentPool
+    asked: set[AgentHold]
+    held: dict[tuple[str, int], AgentHold]
+    lost: WeakValueDictionary[tuple[str, int], AgentHold]
+    breaking: set[tuple[str, int]]
+    timeout_ms: float
+    jumped_ms: float
+    is_watched: bool
+
+    def start(self, step: Step, /) -> None: ...
+    def pause(self, delay_ms: float, /) -> Awaitable[None]: ...
+    def new_id(self) -> int: ...
+    def on_retry(self, reason: str, operations: int, /) -> None: ...
+    def check_clocks(self) -> None: ...
+    def is_current(self, asked_ms: float, until_ms: float) -> bool: ...
+    def request(
+        self, kind: int, body: bytes, now_ms: float, limit_ms: float, way: Way | None = None
+    ) -> Awaitable[bytes | HoldfastError]: ...
+    async def send_reliably(self, kind: int, body: bytes, limit_ms: float, hold: Releasing) -> HoldfastError | None: ...
+    async def cancel(self, number: int) -> None: ...
+    async def release(self, name: str, token: int) -> None: ...
+    def release_later(self, name: str, token: int) -> None: ...
+    def granted(self, hold: AgentHold) -> None: ...
+    def schedule(self, hold: AgentHold) -> None: ...
+    def after(self, delay_ms: float, callback: Callable[[], object]) -> None: ...
+
+
 class AgentHold:
     """The :class:`holdfast.core.backend.BackendHold` for locks held through the agent.
 
@@ -56,7 +85,7 @@ class AgentHold:
     """
 
     __slots__ = (
-        "_alive_ms", "_anchor", "_asked_ms", "_id", "_listener", "_look_ms", "_max_hold_ms", "_quiet_ms",
+        "__weakref__", "_alive_ms", "_asked_ms", "_id", "_listener", "_look_ms", "_max_hold_ms", "_quiet_ms",
         "_releases_later", "_reserve_ms", "_waiter", "_way", "core", "deadline_ms", "is_released", "name", "options",
         "reason", "refresh_ms", "refreshing_ms", "renews", "session", "state", "text", "token", "trace", "ttl_ms",
         "wait_ms",
@@ -64,7 +93,7 @@ class AgentHold:
 
     def __init__(
         self,
-        core: AgentCore,
+        core: HoldOwner,
         name: str,
         ttl_ms: int,
         wait_ms: int,
@@ -99,8 +128,6 @@ class AgentHold:
         """The time until which the grant may be released without waiting for the agent."""
         self._listener: Listener | None = None
         self._waiter: Waiter | None = None
-        self._anchor: Anchor | None = None
-        """The object that keeps this hold in :attr:`AgentCore.lost` while it is lost."""
         self._max_hold_ms = 0
         self._reserve_ms = 0.0
         """The lease time that the hold tries to have left at any moment."""
@@ -120,8 +147,7 @@ class AgentHold:
     def acquire(self, waiter: Waiter, listener: Listener | None) -> None:
         core = self.core
         if self.reason:
-            core.lost.discard((self.name, self.token))
-            self._anchor = None
+            core.lost.pop((self.name, self.token), None)
             self.reason, self.text, self._releases_later = NO_REASON, "", False
         self._listener, self.token, self.is_released = listener, 0, False
         self._id = core.new_id()
@@ -269,10 +295,6 @@ class AgentHold:
     @property
     def expiry_ms(self) -> float:
         """The time at which the lock is reported as lost to a program that listens for lost locks."""
-        return self._confirmable_ms()
-
-    def _confirmable_ms(self) -> float:
-        """Return the time until which the agent may still confirm the lock."""
         if self.refresh_ms == inf or self.refreshing_ms < self.deadline_ms:
             return self.deadline_ms
         # The refresh did not start before the deadline, which happens if the process was stopped.
@@ -372,7 +394,7 @@ class AgentHold:
         self.state = LOST
         self.reason, self.text = reason, text
         self.core.held.pop((self.name, self.token), None)
-        self._anchor = self.core.lost.add(self)
+        self.core.lost[self.name, self.token] = self
         listener, self._listener = self._listener, None
         if listener is not None:
             # This may run in the timer or inside another request, so a release by the listener must not block.
@@ -459,5 +481,4 @@ class AgentHold:
         else:
             core.start(core.release(self.name, self.token))
         if self.state is LOST:
-            self._anchor = None
             self.state = IDLE
