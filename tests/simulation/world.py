@@ -96,9 +96,10 @@ class World:
         """End the tasks that the run left unfinished. ``close()`` alone would not reach asynchronous generators."""
         for task in self._kept:
             if not task.done():
-                with contextlib.suppress(Exception, _RunOver):
+                # A task group wraps _RunOver in an exception group.
+                with contextlib.suppress(Exception, _RunOver, BaseExceptionGroup):
                     task.get_coro().throw(_RunOver)
-                with contextlib.suppress(Exception, _RunOver):
+                with contextlib.suppress(Exception, _RunOver, BaseExceptionGroup):
                     task.get_coro().close()
         self._kept.clear()
         self._events.clear()
