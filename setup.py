@@ -24,9 +24,9 @@ COMPILED = {
         agent/connection agent/core agent/gathering agent/idle agent/key_client agent/locks agent/quiet protocol/stream
     """,
     "shard/holdfast_shard": """
-        node/engine_loop node/listener node/peers node/service
-        raft/elections raft/host raft/journal raft/links raft/log raft/member raft/replica raft/replication
-        raft/segments
+        node/engine_loop node/listener node/peers node/requests node/service
+        raft/append_file raft/elections raft/host raft/journal raft/links raft/log raft/member
+        raft/replica raft/replication raft/segments raft/settings
         machine/base machine/lock_machine machine/meta
         machine/account machine/acquire machine/backlog machine/claims machine/client_table machine/dispatch
         machine/expiry machine/lease_table machine/leases machine/lock_table machine/name_index machine/release

@@ -41,6 +41,7 @@ PLAIN_VERSION: Final = 1
 CONTROL_VERSION: Final = 2
 """The version of an entry that has a ``Control`` record after its group requests."""
 _HEAD: Final = struct.Struct("<BQQI")
+_HEAD_BYTES: Final = _HEAD.size
 _LENGTH: Final = struct.Struct("<I")
 _POSITION: Final = struct.Struct("<QQ")
 _CONTROL: Final = struct.Struct("<HQ")
@@ -76,7 +77,7 @@ def build_entry(term: int, elapsed_ms: int, group_requests: Sequence[bytes], con
 def parse_entry(payload: bytes) -> Entry | None:
     """Decode a log entry, or return None if it is malformed. Raise :class:`NewerRelease` if a newer release wrote
     it."""
-    if len(payload) < _HEAD.size:
+    if len(payload) < _HEAD_BYTES:
         return None
     version, term, elapsed_ms, count = _HEAD.unpack_from(payload)
     if version > CONTROL_VERSION:
@@ -86,7 +87,7 @@ def parse_entry(payload: bytes) -> Entry | None:
     if version < PLAIN_VERSION:
         return None
     group_requests: list[bytes] = []
-    at = _HEAD.size
+    at = _HEAD_BYTES
     for _ in range(count):
         if at + 4 > len(payload):
             return None

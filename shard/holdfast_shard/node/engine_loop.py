@@ -48,8 +48,8 @@ class EngineLoop:
 
     Each turn passes the pending input through the engine and the journal, and sends the resulting messages.
     ``on_results`` is called before each sync, with the services whose replies must not wait for it. ``on_progress`` is
-    called after each turn with the groups whose replicas have changed, and must send the output of the services in
-    ``active``. ``on_fatal`` is called once if the node cannot continue.
+    called after each turn that has something to report, with the groups whose replicas have changed, and must send the
+    output of the services in ``active``. ``on_fatal`` is called once if the node cannot continue.
     """
 
     def __init__(
@@ -127,6 +127,20 @@ class EngineLoop:
         """The time of each group's valid alarm. It is never after the service's turn is due, but often before."""
         self.has_usage_news = False
         """Whether a group that this node leads has quota usage to report urgently. The node resets this."""
+        self.is_fresh = fresh
+        """Whether this node replaces a lost disk and has not caught up yet. The node resets this."""
+        self._meta = self.host.replicas.get(META_GROUP)
+        self._meta_index = -1
+        """The meta group's applied index at the end of the last turn."""
+
+    def receive(self, peer: int, _group: int, _request: int, body: bytes) -> None:
+        """Pass a peer's message to the Raft engine."""
+        try:
+            if self.host.receive(peer, body, self._now()):
+                self.wake()
+        except Exception as error:  # noqa: BLE001 - the engine has halted
+            self.stop()
+            self._on_fatal(error)
 
     def wake(self) -> None:
         """Schedule a turn for the end of this event loop iteration, so that it handles all input of the iteration."""
@@ -200,11 +214,22 @@ class EngineLoop:
             for job in host.take_snapshot_jobs():
                 self._write_snapshot(job)
         changed = host.take_changed()
-        self._on_progress(changed)
+        if self._has_meta_advanced() or changed or self.has_usage_news or self.is_fresh or self._has_output():
+            self._on_progress(changed)
         self._schedule_next_turn(changed, now)
 
+    def _has_meta_advanced(self) -> bool:
+        """Return whether the meta group has applied entries or installed a snapshot since the last call."""
+        if self._meta is None or self._meta.log.applied_index == self._meta_index:
+            return False
+        self._meta_index = self._meta.log.applied_index
+        return True
+
+    def _has_output(self) -> bool:
+        return any(service.has_output for service in self.active)
+
     def _has_results(self) -> bool:
-        return any(bool(service.replies or service.events) for service in self.active)
+        return any(bool(service.replies) or bool(service.events) for service in self.active)
 
     def _deliver_applied(self, now: float) -> bool:
         """Pass the applied entries to their group services. Return whether any service now has more work."""

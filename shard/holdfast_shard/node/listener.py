@@ -12,8 +12,6 @@ from functools import partial
 from itertools import islice
 from typing import Final
 
-from msgspec.structs import replace
-
 from holdfast.protocol.errors import Code, HoldfastError, Unauthenticated, VersionMismatch, WrongCluster
 from holdfast.protocol.frames import UNREADABLE, Event, encode
 from holdfast.protocol.levels import KNOWN, OLDEST
@@ -43,7 +41,7 @@ from holdfast.servers.connections import Acceptor, NewConnections, host_of
 from ..formation import Formation
 from .environment import Clocks
 from .relay import Relay
-from .requests import Sender
+from .senders import Sender
 from .service import GroupService, Told, read_group_request
 from .timing import Timing
 
@@ -271,7 +269,7 @@ class Listener:
             self._refuse(connection, request, refusal_of(error), group)
             return
         if group_request.traceparent:
-            group_request = replace(group_request, timing=Timing(group_request.traceparent, self._clock))
+            group_request.timing = Timing(group_request.traceparent, self._clock)
         self._learn(group, caller, senders)
         if kind == _OPS:
             service.write(group_request)

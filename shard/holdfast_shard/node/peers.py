@@ -36,12 +36,12 @@ class Peers:
         clocks: Clocks,
         on_connected: Callable[[int], None],
         on_disconnected: Callable[[int], None],
-        on_message: Callable[[int, int, int, bytes], None],
+        on_message: Callable[[int, int, int, bytes], None] | None = None,
     ) -> None:
         """Create the connection set. ``requires`` returns the level that every peer must support.
 
         ``on_message`` receives the peer's node number, followed by the arguments of a :attr:`Connection.receivers`
-        callback.
+        callback. It may also be assigned later, but before the first connection.
         """
         self._formation = formation
         self._node = node
@@ -51,7 +51,7 @@ class Peers:
         self._clocks = clocks
         self._on_connected = on_connected
         self._on_disconnected = on_disconnected
-        self._on_message = on_message
+        self.on_message = on_message
         self._live: dict[int, Connection] = {}
         self._dialing: list[asyncio.Task[None]] = []
         self._numbers = sorted(
@@ -79,9 +79,10 @@ class Peers:
         """Start using a peer's connection after its handshake has succeeded."""
         if peer not in self._numbers:
             return
+        assert self.on_message is not None
         old = self._live.get(peer)
         self._live[peer] = connection
-        connection.receivers[Msg.PEER] = partial(self._on_message, peer)
+        connection.receivers[Msg.PEER] = partial(self.on_message, peer)
         self._on_connected(peer)
         if old is not None and old is not connection:
             old.abort()

@@ -96,7 +96,6 @@ class Node:
         has_journal = any(name.startswith("journal") for name in disk.names())
         require_journal(disk, self.formation, number, has_journal=has_journal)
         self._failure: BaseException | None = None
-        self._fresh = disk.exists(FRESH_FILE)
         self._stopping = asyncio.Event()
         self._reported_diverged: set[int] = set()
         self._roles: dict[int, GroupRole] = {}
@@ -112,20 +111,20 @@ class Node:
             clocks=self._clocks,
             on_connected=self._peer_connected,
             on_disconnected=self._peer_disconnected,
-            on_message=self._peer_message,
         )
         self.engine = EngineLoop(
             self.formation,
             number,
             surroundings,
             config=config,
-            fresh=self._fresh,
+            fresh=disk.exists(FRESH_FILE),
             stamp=self._stamp,
             on_messages=self.peers.send,
             on_results=lambda services: self.listener.answer_now(services),  # noqa: PLW0108 - created below
             on_progress=self._progress,
             on_fatal=self._fatal,
         )
+        self.peers.on_message = self.engine.receive
         note_journal(disk)
         if self.engine.journal.torn is not None:
             log.warning(
@@ -328,21 +327,14 @@ class Node:
         self.engine.host.disconnected(peer, self._now())
         self.engine.wake()
 
-    def _peer_message(self, peer: int, _group: int, _request: int, body: bytes) -> None:
-        try:
-            if self.engine.host.receive(peer, body, self._now()):
-                self.engine.wake()
-        except Exception as error:  # noqa: BLE001 - the engine has halted: log the cause and stop
-            self._fatal(error)
-
     def _progress(self, changed: set[int]) -> None:
         self.listener.answer(self.engine.active)
         if changed:
             self._report_changes(changed)
         if self._meta is not None and (self._meta.applied_index != self._meta_index or META_GROUP in changed):
             self._follow_meta(self._meta)
-        if self._fresh and all(replica.may_vote for replica in self.engine.host.replicas.values()):
-            self._fresh = False
+        if self.engine.is_fresh and all(replica.may_vote for replica in self.engine.host.replicas.values()):
+            self.engine.is_fresh = False
             note_caught_up(self._disk)
             log.info("this replacement has caught up and takes part in elections")
         if self.engine.has_usage_news:

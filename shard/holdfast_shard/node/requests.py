@@ -1,9 +1,10 @@
-"""The records of a group request and its reply. They are separate from the service, which is compiled (ADR 7)."""
+"""The records of a group request and its reply."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 from math import inf
+from typing import Final
 
 import msgspec
 
@@ -13,23 +14,35 @@ from holdfast.protocol.messages import Refusal
 from .timing import Timing
 
 
-class GroupRequest(msgspec.Struct, frozen=True):
+class GroupRequest:
     """A queued request for one group. ``caller`` identifies where to send the reply, and is None if none is needed."""
 
-    caller: object
-    request: int
-    body: bytes
-    arrived: float = 0.0
-    """The arrival time in seconds, on the engine loop's clock."""
-    time_left_ms: Sequence[int] = ()
-    """The time limit of each original batch, counted from ``arrived``. Zero or an empty list means no limit."""
-    late_at: float = inf
-    """The earliest deadline of any batch in ``body``."""
-    kept: tuple[int, ...] | None = None
-    """The original positions of the batches that remain in ``body``, or None if no batch was dropped."""
-    traceparent: str = ""
-    timing: Timing | None = None
-    """The timestamps for tracing. The listener sets this if the request has a ``traceparent``."""
+    def __init__(
+        self,
+        caller: object,
+        request: int,
+        body: bytes,
+        arrived: float = 0.0,
+        time_left_ms: Sequence[int] = (),
+        late_at: float = inf,
+        kept: tuple[int, ...] | None = None,
+        traceparent: str = "",
+        timing: Timing | None = None,
+    ) -> None:
+        self.caller: Final = caller
+        self.request: Final = request
+        self.body: Final = body
+        self.arrived: Final = arrived
+        """The arrival time in seconds, on the engine loop's clock."""
+        self.time_left_ms: Final = time_left_ms
+        """The time limit of each original batch, counted from ``arrived``. Zero or an empty list means no limit."""
+        self.late_at: Final = late_at
+        """The earliest deadline of any batch in ``body``."""
+        self.kept: Final = kept
+        """The original positions of the batches that remain in ``body``, or None if no batch was dropped."""
+        self.traceparent: Final = traceparent
+        self.timing = timing
+        """The timestamps for tracing. The listener sets this if the request has a ``traceparent``."""
 
     def awaited(self, now: float) -> GroupRequest:
         """Return this request without the batches whose deadlines have passed."""
@@ -37,14 +50,17 @@ class GroupRequest(msgspec.Struct, frozen=True):
             return self
         batches: list[msgspec.Raw] = []
         kept: list[int] = []
-        before = range(len(self.time_left_ms)) if self.kept is None else self.kept
+        before: Sequence[int] = range(len(self.time_left_ms)) if self.kept is None else self.kept
         for at, batch in zip(before, decode_raw_list(self.body), strict=True):
             time_left_ms = self.time_left_ms[at]
             if not time_left_ms or now < self.arrived + time_left_ms / 1000:
                 batches.append(batch)
                 kept.append(at)
         late_at = self.arrived + shortest_wait_s([self.time_left_ms[at] for at in kept])
-        return msgspec.structs.replace(self, body=encode(batches), late_at=late_at, kept=tuple(kept))
+        return GroupRequest(
+            self.caller, self.request, encode(batches), self.arrived, self.time_left_ms, late_at, tuple(kept),
+            self.traceparent, self.timing,
+        )  # fmt: skip
 
     @property
     def is_void(self) -> bool:
@@ -63,26 +79,26 @@ class GroupRequest(msgspec.Struct, frozen=True):
 
 def shortest_wait_s(time_left_ms: Sequence[int]) -> float:
     """Return the shortest of the time limits in seconds. Zero means no limit; return infinity if there is none."""
-    return min(filter(None, time_left_ms), default=inf) / 1000
+    shortest_ms = 0
+    for limit_ms in time_left_ms:
+        if limit_ms and (not shortest_ms or limit_ms < shortest_ms):
+            shortest_ms = limit_ms
+    return shortest_ms / 1000 if shortest_ms else inf
 
 
-class _ClientOf(msgspec.Struct, array_like=True, gc=False):
-    """The client number, which is the first field of a batch. The other fields are not decoded."""
+class Reply:
+    """The results of a group request, or the reason why it was rejected."""
 
-    client: int
-
-
-class Sender(msgspec.Struct, array_like=True, gc=False):
-    """The tenant and client that sent a batch."""
-
-    tenant: int
-    slots: bytes
-    batch: _ClientOf
-
-
-class Reply(msgspec.Struct, frozen=True):
-    caller: object
-    request: int
-    answers: bytes | None
-    refusal: Refusal | None = None
-    timing: Timing | None = None
+    def __init__(
+        self,
+        caller: object,
+        request: int,
+        answers: bytes | None,
+        refusal: Refusal | None = None,
+        timing: Timing | None = None,
+    ) -> None:
+        self.caller: Final = caller
+        self.request: Final = request
+        self.answers: Final = answers
+        self.refusal: Final = refusal
+        self.timing: Final = timing

@@ -30,7 +30,8 @@ from ..machine import META_GROUP, Control, EntryResult, LockMachine, Machine, Re
 from ..raft import Applied, NotLeader, Proposal
 from .handovers import Handovers
 from .labels import refusal_of_labels
-from .requests import GroupRequest, Reply, Sender, shortest_wait_s
+from .requests import GroupRequest, Reply, shortest_wait_s
+from .senders import Sender
 from .watches import Notice, Watches
 
 ENTRIES_IN_FLIGHT_MAX: Final = 4
@@ -177,6 +178,11 @@ class GroupService:
     def leading_term(self) -> int | None:
         """The current term if this replica is a ready leader, otherwise None."""
         return self._replica.term if self._replica.ready else None
+
+    @property
+    def has_output(self) -> bool:
+        """Whether there may be replies, events or watch notices to send."""
+        return bool(self.replies) or bool(self.events) or (self.watches is not None and self.watches.busy)
 
     def wake(self) -> None:
         """Make this group's next turn due now."""

@@ -378,7 +378,7 @@ class SnapshotTransfer:
             return
         replica = self._replica
         replica.log.restart_at(message.index, message.snapshot_term)
-        replica.engine.installed(message.index)
+        replica.engine.committed(message.index)
         replica.log.applied_index = message.index
         replica.note_change()
         replica.durability.installed(message.index)

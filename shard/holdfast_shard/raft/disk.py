@@ -6,71 +6,25 @@ makes its name durable.
 
 from __future__ import annotations
 
-import errno
 import fcntl
-import logging
 import os
-import time
 from collections.abc import Sequence
 from pathlib import Path
-from typing import Final, NoReturn, Protocol
+from typing import Final, Protocol
+
+from .append_file import AHEAD_BYTES, SLOW_SYNC_LOG_S, SLOW_SYNC_S, RealAppendFile, sync_whole
+from .disk_errors import DirectoryInUse, DiskError, DiskFull, JournalFailed, JournalFull, fail
+
+__all__ = [
+    "AHEAD_BYTES", "LOCK_FILE", "SLOW_SYNC_LOG_S", "SLOW_SYNC_S", "TEMPORARY_SUFFIX", "AppendFile", "DirectoryInUse",
+    "Disk", "DiskError", "DiskFull", "JournalFailed", "JournalFull", "ReadFile", "RealDisk",
+]  # fmt: skip
 
 TEMPORARY_SUFFIX: Final = ".tmp"
 """The suffix of temporary files. A crash may leave such files behind, and they are ignored."""
 
-_BUFFERS_PER_CALL: Final = os.sysconf("SC_IOV_MAX")
 _PART_BYTES: Final = 1 << 20
-AHEAD_BYTES: Final = 1 << 18
-"""The number of zero bytes that are preallocated at a time. A file never ends with more preallocated bytes than
-this."""
-_ZEROS: Final = bytes(AHEAD_BYTES)
-_FULL: Final = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EFBIG})
-_FULL_SYNC: Final[int | None] = getattr(fcntl, "F_FULLFSYNC", None)
-"""The fcntl command for a full sync on macOS, where fsync leaves data in the drive's cache."""
-_NO_FULL_SYNC: Final = frozenset({errno.EINVAL, errno.ENOTSUP, errno.ENOTTY})
-"""The error codes of file systems that do not support a full sync, such as network file systems."""
 LOCK_FILE: Final = "lock"
-
-
-def _sync_whole(fd: int) -> None:
-    if _FULL_SYNC is not None:
-        try:
-            fcntl.fcntl(fd, _FULL_SYNC)
-        except OSError as error:
-            if error.errno not in _NO_FULL_SYNC:
-                raise
-        else:
-            return
-    os.fsync(fd)
-
-
-_sync_data: Final = getattr(os, "fdatasync", _sync_whole)  # macOS has no fdatasync
-
-SLOW_SYNC_S: Final = 0.25
-"""The duration above which a sync is logged as slow. A leader cannot grant locks while it waits for a sync."""
-SLOW_SYNC_LOG_S: Final = 60.0
-
-log = logging.getLogger("holdfast.node")
-
-
-class DiskError(Exception):
-    """A disk operation failed. The message names the operation, the path and the cause."""
-
-
-class DiskFull(DiskError):
-    """The disk is full, or a quota or file size limit was reached. The data being written may be incomplete."""
-
-
-class DirectoryInUse(DiskError):
-    """Another process is using this directory."""
-
-
-class JournalFailed(DiskError):
-    """A journal write or sync failed. It is never retried, and the journal is unusable until the process restarts."""
-
-
-class JournalFull(JournalFailed, DiskFull):
-    """A journal write or sync failed because the disk is full."""
 
 
 class AppendFile(Protocol):
@@ -152,113 +106,6 @@ class Disk(Protocol):
         """Lock the directory for this process. Raise DirectoryInUse if another process has locked it."""
 
 
-class _SlowSyncs:
-    """Logs slow syncs, at most once per ``SLOW_SYNC_LOG_S``. Each message gives the number of slow syncs since the
-    previous message."""
-
-    def __init__(self) -> None:
-        self._silent_until = 0.0
-        self._count = 0
-
-    def add(self, path: Path, began: float, ended: float) -> None:
-        self._count += 1
-        if ended < self._silent_until:
-            return
-        extra = {"path": str(path), "latency_ms": round((ended - began) * 1000), "count": self._count}
-        log.warning("the disk is slow: a sync took long", extra=extra)
-        self._silent_until, self._count = ended + SLOW_SYNC_LOG_S, 0
-
-
-_slow_syncs: Final = _SlowSyncs()
-
-
-def _fail(error: OSError, doing: str, path: Path) -> NoReturn:
-    if error.errno in _FULL:
-        raise DiskFull(f"disk full: cannot {doing} {path}: {error.strerror}; free space on that volume") from error
-    if isinstance(error, FileNotFoundError):
-        raise error
-    raise DiskError(f"cannot {doing} {path}: {error.strerror or error}") from error
-
-
-class _RealAppendFile:
-    __slots__ = ("_ahead", "_end", "_fd", "_path", "_size")
-
-    def __init__(self, path: Path, *, ahead: bool) -> None:
-        self._path = path
-        self._ahead = ahead
-        self._fd = -1
-        try:
-            self._fd = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC, 0o600)
-            self._size = os.fstat(self._fd).st_size
-        except OSError as error:
-            _fail(error, "open", path)
-        self._end = self._size
-        """The size of the file on disk, including preallocated space."""
-
-    @property
-    def size(self) -> int:
-        return self._size
-
-    def write(self, data: bytes) -> None:
-        rest = memoryview(data)
-        while rest:
-            try:
-                written = os.pwrite(self._fd, rest, self._size)
-            except OSError as error:
-                _fail(error, "write", self._path)
-            self._size += written
-            rest = rest[written:]
-        if self._size >= self._end and self._ahead:
-            self._go_ahead()
-
-    def write_all(self, buffers: Sequence[bytes]) -> None:
-        for at in range(0, len(buffers), _BUFFERS_PER_CALL):
-            batch = buffers[at : at + _BUFFERS_PER_CALL]
-            try:
-                written = os.pwritev(self._fd, batch, self._size)
-            except OSError as error:
-                _fail(error, "write", self._path)
-            self._size += written
-            if written != sum(map(len, batch)):
-                self.write(b"".join(batch)[written:])
-        if self._size >= self._end and self._ahead:
-            self._go_ahead()
-
-    def _go_ahead(self) -> None:
-        self._end = self._size
-        try:
-            self._end += os.pwrite(self._fd, _ZEROS, self._size)
-        except OSError:
-            # Preallocation is optional. If the error persists, the next real write reports it.
-            self._ahead = False
-
-    def trim(self) -> None:
-        self._ahead = False
-        if self._end > self._size:
-            try:
-                os.ftruncate(self._fd, self._size)
-            except OSError as error:
-                _fail(error, "truncate", self._path)
-            self._end = self._size
-
-    def sync(self) -> None:
-        began = time.monotonic()
-        try:
-            _sync_data(self._fd)
-        except OSError as error:
-            _fail(error, "sync", self._path)
-        ended = time.monotonic()
-        if ended - began > SLOW_SYNC_S:
-            _slow_syncs.add(self._path, began, ended)
-
-    def close(self) -> None:
-        if self._fd >= 0:
-            os.close(self._fd)
-            self._fd = -1
-
-    __del__ = close
-
-
 class _RealReadFile:
     __slots__ = ("_fd", "_path", "_size")
 
@@ -269,7 +116,7 @@ class _RealReadFile:
             self._fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
             self._size = os.fstat(self._fd).st_size
         except OSError as error:
-            _fail(error, "open", path)
+            fail(error, "open", path)
 
     @property
     def size(self) -> int:
@@ -283,7 +130,7 @@ class _RealReadFile:
                 offset += len(part)
                 length -= len(part)
         except OSError as error:
-            _fail(error, "read", self._path)
+            fail(error, "read", self._path)
         return parts[0] if len(parts) == 1 else b"".join(parts)
 
     def close(self) -> None:
@@ -311,7 +158,7 @@ class RealDisk:
         return str(self._path)
 
     def append(self, name: str, *, ahead: bool = False) -> AppendFile:
-        return _RealAppendFile(self._path / name, ahead=ahead)
+        return RealAppendFile(self._path / name, ahead=ahead)
 
     def open(self, name: str) -> ReadFile:
         return _RealReadFile(self._path / name)
@@ -327,7 +174,7 @@ class RealDisk:
         try:
             return sorted(os.listdir(self._path))
         except OSError as error:
-            _fail(error, "list", self._path)
+            fail(error, "list", self._path)
 
     def exists(self, name: str) -> bool:
         return (self._path / name).exists()
@@ -337,7 +184,7 @@ class RealDisk:
         try:
             (self._path / temporary).unlink(missing_ok=True)
         except OSError as error:
-            _fail(error, "remove", self._path / temporary)
+            fail(error, "remove", self._path / temporary)
         file = self.append(temporary)
         try:
             file.write(data)
@@ -352,9 +199,9 @@ class RealDisk:
         try:
             with path.open("r+b") as file:
                 file.truncate(size)
-                _sync_whole(file.fileno())
+                sync_whole(file.fileno())
         except OSError as error:
-            _fail(error, "truncate", path)
+            fail(error, "truncate", path)
 
     def write_again(self, name: str, offset: int) -> None:
         path = self._path / name
@@ -362,27 +209,27 @@ class RealDisk:
             with path.open("r+b", buffering=0) as file:
                 while part := os.pread(file.fileno(), _PART_BYTES, offset):
                     offset += os.pwrite(file.fileno(), part, offset)
-                _sync_whole(file.fileno())
+                sync_whole(file.fileno())
         except OSError as error:
-            _fail(error, "write", path)
+            fail(error, "write", path)
 
     def rename(self, old: str, new: str) -> None:
         try:
             os.replace(self._path / old, self._path / new)
         except OSError as error:
-            _fail(error, "rename", self._path / old)
+            fail(error, "rename", self._path / old)
 
     def remove(self, name: str) -> None:
         try:
             os.unlink(self._path / name)
         except OSError as error:
-            _fail(error, "remove", self._path / name)
+            fail(error, "remove", self._path / name)
 
     def sync_directory(self) -> None:
         try:
-            _sync_whole(self._fd)
+            sync_whole(self._fd)
         except OSError as error:
-            _fail(error, "sync", self._path)
+            fail(error, "sync", self._path)
 
     def lock(self) -> None:
         """Lock the directory until `close` is called or the process exits. Calling this again has no effect.
@@ -400,7 +247,7 @@ class RealDisk:
                 f"{self._path} is in use by another process; stop it or choose another path"
             ) from error
         except OSError as error:
-            _fail(error, "lock", self._path)
+            fail(error, "lock", self._path)
 
     def close(self) -> None:
         for fd in (self._fd, self._lock_fd):

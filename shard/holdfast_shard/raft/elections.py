@@ -86,9 +86,10 @@ class Elections:
         if term == replica.term and replica.leading:
             replica.refused += 1
             return False
-        if term > replica.term or replica.engine.leader != peer or replica.engine.role is not Role.FOLLOWER:
-            replica.engine.follow(peer, term, 0, now)
+        if term > replica.term or replica.followed != peer:
+            replica.engine.follow(peer, term, now)
             replica.note_change()
+            replica.followed = peer
         self.heard(now)
         return True
 

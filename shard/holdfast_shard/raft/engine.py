@@ -9,7 +9,7 @@ from __future__ import annotations
 import _socket
 import socket
 from collections.abc import Callable, Iterable
-from typing import Any, ClassVar, Final, Protocol
+from typing import Any, Final, Protocol
 
 from pysyncobj import SyncObj, SyncObjConf, syncobj
 from pysyncobj.node import Node
@@ -65,7 +65,11 @@ def require_supported(version: str = VERSION) -> None:
 class LibraryClock:
     """The clock that PySyncObj reads. All replicas in a process share it, so `Engine` sets it before each call."""
 
-    now: ClassVar[float] = 0.0
+    def __init__(self) -> None:
+        self.now = 0.0
+
+
+_clock: Final = LibraryClock()
 
 
 class _NoPoller:
@@ -81,7 +85,7 @@ class _NoSerializer:
 
 
 def _set_library_globals() -> None:
-    syncobj.monotonicTime = lambda: LibraryClock.now
+    syncobj.monotonicTime = lambda: _clock.now
     syncobj.createJournal = lambda log: log
     syncobj.createPoller = lambda _: _NoPoller()
     syncobj.Serializer = _NoSerializer
@@ -140,10 +144,12 @@ _LEADER: Final = Role.LEADER
 class Engine(SyncObj):  # type: ignore[misc]
     """The Raft core of one replica. Every `now` argument is a time in seconds on the caller's clock."""
 
+    _SyncObj__raftCommitIndex: int
+
     def __init__(self, me: int, members: Iterable[int], log: Log, owner: Owner, quorum_s: float, now: float) -> None:
         require_supported()
         _set_library_globals()
-        LibraryClock.now = now
+        _clock.now = now
         self._owner = owner
         self._log = log
         self.role = Role.FOLLOWER
@@ -194,13 +200,13 @@ class Engine(SyncObj):  # type: ignore[misc]
         Without `now`, the library's clock keeps its last value.
         """
         if now is not None:
-            LibraryClock.now = now
+            _clock.now = now
         self._onTick(0)
         return self.role is _LEADER
 
     def campaign(self, now: float) -> None:
         """Increment the term and request votes from the other members."""
-        LibraryClock.now = now
+        _clock.now = now
         self._SyncObj__raftElectionDeadline = -FAR
         self._onTick(0)
 
@@ -226,9 +232,9 @@ class Engine(SyncObj):  # type: ignore[misc]
         """Count a vote from `peer`. The caller must pass each voter only once per term."""
         self._pass(peer, {"type": "response_vote", "term": term}, now)
 
-    def follow(self, peer: int, term: int, commit: int, now: float) -> None:
-        """Follow `peer` as the leader of `term`. `commit` must not exceed the index up to which the two logs match."""
-        self._pass(peer, {"type": "append_entries", "term": term, "commit_index": commit}, now)
+    def follow(self, peer: int, term: int, now: float) -> None:
+        """Follow `peer` as the leader of `term`."""
+        self._pass(peer, {"type": "append_entries", "term": term, "commit_index": 0}, now)
 
     def append(
         self, peer: int, term: int, commit: int, previous: tuple[int, int], entries: list[Entry], now: float
@@ -257,12 +263,13 @@ class Engine(SyncObj):  # type: ignore[misc]
         if index > self._SyncObj__raftMatchIndex[peer]:
             self._SyncObj__raftMatchIndex[peer] = index
 
-    def installed(self, index: int) -> None:
-        assert index > self.commit_index
+    def committed(self, index: int) -> None:
+        """Raise a follower's commit index to `index`, which the leader has committed and the log matches."""
+        assert index > self._SyncObj__raftCommitIndex
         self._SyncObj__raftCommitIndex = index
 
     def _pass(self, peer: int, message: dict[str, Any], now: float) -> None:
-        LibraryClock.now = now
+        _clock.now = now
         self._SyncObj__onMessageReceived(self._nodes[peer], message)
 
     # Overrides of library methods.

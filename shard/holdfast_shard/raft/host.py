@@ -179,9 +179,9 @@ class MultiRaftHost(ReplicaHost):
         return bool(self._awake or self.changed or link.outbox or link.greets)
 
     def _dispatch(self, peer: int, message: Message, now: float) -> None:
-        if isinstance(message, Beat):
+        if type(message) is Beat:
             self._on_beat(peer, message, now)
-        elif isinstance(message, BeatReply):
+        elif type(message) is BeatReply:
             for group, term, index in message.follows:
                 replica = self.replicas.get(group)
                 if replica is not None and peer in replica.peers:
@@ -247,8 +247,8 @@ class MultiRaftHost(ReplicaHost):
         self._durable = write
         while self._write_times and self._write_times[0][0] <= write:
             self._write_times.popleft()
-        for group, replica in list(self._writing.items()):
-            if replica.synced(write, now):
+        for group in list(self._writing):
+            if self.replicas[group].synced(write, now):
                 del self._writing[group]
 
     def halt(self) -> None:
@@ -380,7 +380,7 @@ class MultiRaftHost(ReplicaHost):
     def _acknowledge(self) -> None:
         answering, self._answering = self._answering, {}
         for group, replica in answering.items():
-            leader = None if replica.leading else replica.engine.leader
+            leader = None if replica.leading else replica.leader
             if leader is None:
                 continue
             if not replica.durability.term_is_durable():

@@ -306,13 +306,16 @@ class Journal:
         """Block until all flushed records are durable, and return the highest durable write number."""
         if self._failure is not None:
             raise self._again()
-        with self._lock:
+        self._lock.acquire()  # In compiled code, this costs less than a with statement.
+        try:
             target = self.flushed
             if target == self.durable:
                 return target
             sealed = list(self._sealed)
             file = self._file
             names_synced, self._names_synced = self._names_synced, True
+        finally:
+            self._lock.release()
         assert file is not None
         try:
             for earlier in sealed:

@@ -58,6 +58,9 @@ class Member:
         self.peers: Final = tuple(number for number in self.members if number != me)
         self.leading = False
         """Whether this replica is the leader. Compiled code reads this faster than the role of the Raft core."""
+        self.followed: int | None = None
+        """The leader that this replica follows, or None if that must be read from the Raft core, which is slower.
+        `note_change` resets it."""
         self.ack_due = False
         """Whether the leader is waiting for an acknowledgement. The index to acknowledge is determined only when the
         acknowledgement is sent."""
@@ -73,7 +76,7 @@ class Member:
     @property
     def leader(self) -> int | None:
         """The node number of the current leader, which may be this node, or None if the leader is unknown."""
-        return self.engine.leader
+        return self.engine.leader if self.followed is None else self.followed
 
     @property
     def may_vote(self) -> bool:
@@ -133,6 +136,7 @@ class Member:
 
     def note_change(self) -> None:
         """Notify the driver that this replica's role, term, leader or readiness has changed."""
+        self.followed = None
         self._host.changed.add(self.group)
 
     def alive(self, peer: int, now: float) -> None:

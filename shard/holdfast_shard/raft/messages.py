@@ -6,7 +6,7 @@ message number.
 
 from __future__ import annotations
 
-from typing import Annotated
+from typing import Annotated, final
 
 import msgspec
 
@@ -94,12 +94,14 @@ class SnapshotProgress(_Message, tag=12):
     resend: bool
 
 
+@final
 class Beat(msgspec.Struct, array_like=True, gc=False, forbid_unknown_fields=True, tag=13):
     """A heartbeat with (group, term, commit index, last index sent) for each shared group that the sender leads."""
 
     leads: list[tuple[Count, Count, Count, Count]]
 
 
+@final
 class BeatReply(msgspec.Struct, array_like=True, gc=False, forbid_unknown_fields=True, tag=14):
     """A heartbeat response with (group, term, durable match index) for each group in which the sender is a follower."""
 

@@ -246,7 +246,7 @@ class Replica(Member):
         if message.term > mine and not isinstance(message, _TERM_TAKEN_BY_THE_LIBRARY + _TERM_NOT_TAKEN):
             self.elections.take_term(message.term, now)
         self._handlers[type(message)](peer, message, now)
-        if not (isinstance(message, Ack) and self._changes_nothing(peer)):
+        if not (type(message) is Ack and self._changes_nothing(peer)):
             self._host.wake(self.group)
 
     def _changes_nothing(self, peer: int) -> bool:

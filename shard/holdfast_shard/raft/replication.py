@@ -1,7 +1,8 @@
 """Log replication: the leader sends entries and counts acknowledgements, and the follower appends the entries.
 
 The leader limits the bytes in flight to each follower. It sends the commit index with the next append or heartbeat. A
-follower first compares the entries with its log, and passes only the new ones to PySyncObj.
+follower first compares the entries with its log. It adds new entries to the end of the log itself, and passes entries
+that conflict with the log to PySyncObj.
 
 The fastest followers that form a majority with the leader receive each entry immediately. The others are *spare*: they
 receive several entries per message and sync once for all of them (``docs/internals/adr/0010-spare-followers.md``).
@@ -345,15 +346,19 @@ class Follower:
             return
         if match > index:
             index, term = match, replica.log.entry(match)[2]
-        commit = min(message.commit, match + len(fresh))
-        if fresh:
+        if fresh and match < replica.log.last_index:
+            commit = min(message.commit, match + len(fresh))
             entries: list[Entry] = [
                 (command, match + 1 + at, entry_term) for at, (entry_term, command) in enumerate(fresh)
             ]
             replica.engine.append(peer, message.term, commit, (index, term), entries, now)
         else:
+            # Nothing conflicts, so the Raft core has nothing to decide.
+            for entry_term, command in fresh:
+                match += 1
+                replica.log.add(command, match, entry_term)
             replica.durability.match(message.term, match)
-            self.raise_commit(peer, message.term, message.commit, now)
+            self.raise_commit(message.term, message.commit)
         self._replica.ack_due = True
 
     def matching(self, message: Append, after: int) -> int:
@@ -373,12 +378,13 @@ class Follower:
         """Return whether replacing the entries after `match` would truncate a committed entry."""
         return match < self._replica.log.commit_index
 
-    def raise_commit(self, peer: int, term: int, commit: int, now: float) -> None:
+    def raise_commit(self, term: int, commit: int) -> None:
         """Advance the commit index, but not beyond the match index in `term`: later entries may still be
         overwritten."""
         commit = self.committable(term, commit)
         if commit > self._replica.log.commit_index:
-            self._replica.engine.follow(peer, term, commit, now)
+            self._replica.engine.committed(commit)
+            self._replica.log.setRaftCommitIndex(commit)
 
     def committable(self, term: int, commit: int) -> int:
         return min(commit, self._replica.durability.matched(term))
@@ -404,7 +410,7 @@ class Follower:
         self.leader_commit = commit
         matched = replica.durability.matched(term)
         if commit > replica.log.commit_index:
-            self.raise_commit(peer, term, commit, now)
+            self.raise_commit(term, commit)
         if sent > matched:
             # Messages arrive in order, so an earlier append must have been lost.
             hint = max(matched, min(replica.log.commit_index, replica.log.last_index)) + 1

@@ -11,7 +11,7 @@ import pytest
 from holdfast.protocol.messages import GroupRole
 from holdfast_shard.node import leadership
 from holdfast_shard.node.leadership import LeadershipLog
-from holdfast_shard.raft import disk
+from holdfast_shard.raft import append_file
 from holdfast_shard.raft.disk import RealDisk
 
 ELECTED, NO_LONGER, AGAIN = "elected as leader", "no longer leader", "the group has a leader again"
@@ -53,14 +53,14 @@ async def test_group_that_never_elects_leader_is_logged(
 def test_slow_sync_warnings_are_rate_limited(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr(disk, "SLOW_SYNC_S", -1.0)
-    monkeypatch.setattr(disk, "_slow_syncs", disk._SlowSyncs())
+    monkeypatch.setattr(append_file, "SLOW_SYNC_S", -1.0)
+    monkeypatch.setattr(append_file, "_slow_syncs", append_file._SlowSyncs())
     file = RealDisk(tmp_path).append("a")
     for _ in range(3):
         file.sync()
     assert caplog.messages == ["the disk is slow: a sync took long"]
-    monkeypatch.setattr(disk, "SLOW_SYNC_LOG_S", 0.0)
-    disk._slow_syncs._silent_until = 0.0
+    monkeypatch.setattr(append_file, "SLOW_SYNC_LOG_S", 0.0)
+    append_file._slow_syncs._silent_until = 0.0
     file.sync()
     file.close()
     assert caplog.records[-1].__dict__["count"] == 3

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from holdfast_shard.raft import disk as disk_module
+from holdfast_shard.raft import append_file
 from holdfast_shard.raft.disk import AppendFile, DiskError, DiskFull, RealDisk
 from holdfast_shard.raft.journal import Journal, JournalFailed, JournalFull
 from tests.simulation.disk import SimDisk
@@ -38,7 +38,7 @@ def fail(monkeypatch: pytest.MonkeyPatch) -> Fail:
 
         monkeypatch.setattr(os, name, call)
         if name == "fdatasync":
-            monkeypatch.setattr(disk_module, "_sync_data", call)
+            monkeypatch.setattr(append_file, "_sync_data", call)
 
     return failing
 

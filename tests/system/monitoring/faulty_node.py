@@ -13,7 +13,7 @@ from typing import Any
 
 from holdfast_shard.__main__ import main
 from holdfast_shard.machine import LockMachine
-from holdfast_shard.raft import disk
+from holdfast_shard.raft import append_file
 from holdfast_shard.raft.log import Durability
 
 STALL_S = 0.5
@@ -22,7 +22,7 @@ APPLY_EVERY_S = 0.5
 
 
 def stall_syncs(switch: Path) -> None:
-    sync, stalled_at = disk._sync_data, 0.0
+    sync, stalled_at = append_file._sync_data, 0.0
 
     def stalling(descriptor: int) -> None:
         nonlocal stalled_at
@@ -31,7 +31,7 @@ def stall_syncs(switch: Path) -> None:
             stalled_at = time.monotonic()
         sync(descriptor)
 
-    disk._sync_data = stalling
+    append_file._sync_data = stalling
 
 
 def slow_down_applying(switch: Path) -> None:

@@ -1,0 +1,149 @@
+"""Writing and syncing a real file. The module is compiled, because each log entry passes through it."""
+
+from __future__ import annotations
+
+import errno
+import fcntl
+import logging
+import os
+import time
+from collections.abc import Callable, Sequence
+from pathlib import Path
+from typing import Final
+
+from .disk_errors import fail
+
+_BUFFERS_PER_CALL: Final = os.sysconf("SC_IOV_MAX")
+AHEAD_BYTES: Final = 1 << 18
+"""The number of zero bytes that are preallocated at a time. A file never ends with more preallocated bytes than
+this."""
+_ZEROS: Final = bytes(AHEAD_BYTES)
+_FULL_SYNC: Final[int | None] = getattr(fcntl, "F_FULLFSYNC", None)
+"""The fcntl command for a full sync on macOS, where fsync leaves data in the drive's cache."""
+_NO_FULL_SYNC: Final = frozenset({errno.EINVAL, errno.ENOTSUP, errno.ENOTTY})
+"""The error codes of file systems that do not support a full sync, such as network file systems."""
+
+
+def sync_whole(fd: int) -> None:
+    """Make the data and the metadata of a file or directory durable."""
+    command = _FULL_SYNC  # mypyc generates invalid C when it narrows the type of a constant.
+    if command is not None:
+        try:
+            fcntl.fcntl(fd, command)
+        except OSError as error:
+            if error.errno not in _NO_FULL_SYNC:
+                raise
+        else:
+            return
+    os.fsync(fd)
+
+
+_sync_data: Final[Callable[[int], None]] = getattr(os, "fdatasync", sync_whole)  # macOS has no fdatasync
+
+SLOW_SYNC_S: Final = 0.25
+"""The duration above which a sync is logged as slow. A leader cannot grant locks while it waits for a sync."""
+SLOW_SYNC_LOG_S: Final = 60.0
+
+log = logging.getLogger("holdfast.node")
+
+
+class _SlowSyncs:
+    """Logs slow syncs, at most once per ``SLOW_SYNC_LOG_S``. Each message gives the number of slow syncs since the
+    previous message."""
+
+    def __init__(self) -> None:
+        self._silent_until = 0.0
+        self._count = 0
+
+    def add(self, path: Path, began: float, ended: float) -> None:
+        self._count += 1
+        if ended < self._silent_until:
+            return
+        extra = {"path": str(path), "latency_ms": round((ended - began) * 1000), "count": self._count}
+        log.warning("the disk is slow: a sync took long", extra=extra)
+        self._silent_until, self._count = ended + SLOW_SYNC_LOG_S, 0
+
+
+_slow_syncs: Final = _SlowSyncs()
+
+
+class RealAppendFile:
+    """An `AppendFile` in the real file system."""
+
+    def __init__(self, path: Path, *, ahead: bool) -> None:
+        self._path = path
+        self._ahead = ahead
+        self._fd = -1
+        try:
+            self._fd = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC, 0o600)
+            self._size = os.fstat(self._fd).st_size
+        except OSError as error:
+            fail(error, "open", path)
+        self._end = self._size
+        """The size of the file on disk, including preallocated space."""
+
+    @property
+    def size(self) -> int:
+        return self._size
+
+    def write(self, data: bytes) -> None:
+        rest = memoryview(data)
+        while rest:
+            try:
+                written = os.pwrite(self._fd, rest, self._size)
+            except OSError as error:
+                fail(error, "write", self._path)
+            self._size += written
+            rest = rest[written:]
+        if self._size >= self._end and self._ahead:
+            self._go_ahead()
+
+    def write_all(self, buffers: Sequence[bytes]) -> None:
+        at = 0
+        while at < len(buffers):
+            batch = buffers[at : at + _BUFFERS_PER_CALL]
+            at += _BUFFERS_PER_CALL
+            try:
+                written = os.pwritev(self._fd, batch, self._size)
+            except OSError as error:
+                fail(error, "write", self._path)
+            self._size += written
+            if written != sum(len(buffer) for buffer in batch):
+                self.write(b"".join(batch)[written:])
+        if self._size >= self._end and self._ahead:
+            self._go_ahead()
+
+    def _go_ahead(self) -> None:
+        self._end = self._size
+        try:
+            self._end += os.pwrite(self._fd, _ZEROS, self._size)
+        except OSError:
+            # Preallocation is optional. If the error persists, the next real write reports it.
+            self._ahead = False
+
+    def trim(self) -> None:
+        self._ahead = False
+        if self._end > self._size:
+            try:
+                os.ftruncate(self._fd, self._size)
+            except OSError as error:
+                fail(error, "truncate", self._path)
+            self._end = self._size
+
+    def sync(self) -> None:
+        began = time.monotonic()
+        try:
+            _sync_data(self._fd)
+        except OSError as error:
+            fail(error, "sync", self._path)
+        ended = time.monotonic()
+        if ended - began > SLOW_SYNC_S:
+            _slow_syncs.add(self._path, began, ended)
+
+    def close(self) -> None:
+        if self._fd >= 0:
+            os.close(self._fd)
+            self._fd = -1
+
+    def __del__(self) -> None:
+        self.close()

@@ -1,0 +1,69 @@
+"""The settings of the Raft engine. The module is compiled, because each log entry reads several of them."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from .journal import SEGMENT_BYTES
+
+
+@dataclass(frozen=True, kw_only=True)
+class ReplicaConfig:
+    """The settings of the Raft engine. Times are in seconds and sizes are in bytes."""
+
+    heartbeat_s: float = 0.1
+    """The interval between a leader's heartbeats."""
+    election_min_s: float = 0.7
+    """The minimum election timeout. A leader also steps down after this long without a quorum or a disk sync."""
+    election_max_s: float = 1.2
+    broken_link_s: float = 0.05
+    """The maximum random delay between losing the connection to the leader and starting a pre-vote."""
+    spare_lag_s: float = 0.010
+    """The interval at which entries are sent to a spare follower, which is a follower that the quorum does not need."""
+    inflight_bytes: int = 8 << 20
+    """The limit on unacknowledged entry bytes per follower. One entry may always be in flight, regardless of its
+    size."""
+    append_bytes: int = 1 << 20
+    """The limit on entry bytes per append message. A larger entry is sent in a message of its own."""
+    entry_bytes_max: int = 8 << 20
+    message_bytes_max: int = 16 << 20
+    """The size above which a received message is dropped without being decoded."""
+    kept_tail_bytes: int = 64 << 20
+    """The amount of log kept after compaction, so that a briefly absent follower can catch up without a snapshot."""
+    snapshot_log_bytes: int = 64 << 20
+    """The log growth that triggers a snapshot. The growth must also exceed the size of the previous snapshot."""
+    segment_bytes: int = SEGMENT_BYTES
+    """The size at which the journal starts a new segment file."""
+    snapshot_chunk_bytes: int = 256 << 10
+    snapshot_window_bytes: int = 1 << 20
+    apply_budget_s: float = 0.002
+    apply_bytes: int = 256 << 10
+    """The limit on the bytes of log entries that are applied in one step. If the host has a stopwatch, `apply_budget_s`
+    also limits the step's duration."""
+
+    def validate(self) -> None:
+        """Raise ValueError for the first invalid setting."""
+        if not self.heartbeat_s > 0:
+            raise ValueError(f"heartbeat_s must be positive, got {self.heartbeat_s}")
+        if self.election_min_s < 3 * self.heartbeat_s:
+            raise ValueError(
+                f"election_min_s must be at least 3 x heartbeat_s ({self.heartbeat_s}), got {self.election_min_s}"
+            )
+        if self.election_max_s <= self.election_min_s:
+            raise ValueError(
+                f"election_max_s must be greater than election_min_s ({self.election_min_s}), got {self.election_max_s}"
+            )
+        if not 0 < self.broken_link_s < self.election_min_s:
+            raise ValueError(f"broken_link_s must be between 0 and election_min_s, got {self.broken_link_s}")
+        if not 0 < self.spare_lag_s <= self.heartbeat_s:
+            raise ValueError(f"spare_lag_s must be between 0 and heartbeat_s, got {self.spare_lag_s}")
+        for name in ("inflight_bytes", "append_bytes", "entry_bytes_max", "kept_tail_bytes", "snapshot_log_bytes",
+                     "snapshot_chunk_bytes", "snapshot_window_bytes", "apply_bytes"):  # fmt: skip
+            if getattr(self, name) <= 0:
+                raise ValueError(f"{name} must be positive, got {getattr(self, name)}")
+        if self.message_bytes_max < max(self.entry_bytes_max, self.append_bytes, self.snapshot_chunk_bytes) * 3 // 2:
+            raise ValueError(
+                f"message_bytes_max must be at least 1.5 x the largest entry or chunk, got {self.message_bytes_max}"
+            )
+        if self.apply_budget_s <= 0:
+            raise ValueError(f"apply_budget_s must be positive, got {self.apply_budget_s}")
