@@ -52,7 +52,7 @@ def extensions() -> list[Extension]:
     os.environ["MYPYPATH"] = os.pathsep.join(str(Path(package).parent) for package in COMPILED)
     # `make check` checks the types. Here they only guide the code generator.
     options = ["--config-file=", "--ignore-missing-imports", "--follow-imports=silent", f"--cache-dir={os.devnull}"]
-    return [
+    compiled = [
         extension
         for package, modules in COMPILED.items()
         for extension in mypycify(
@@ -63,6 +63,12 @@ def extensions() -> list[Extension]:
             group_name=Path(package).name,
         )
     ]
+    if sys.platform == "linux":
+        # Call functions directly, instead of through the procedure linkage table.
+        for extension in compiled:
+            extension.extra_compile_args = [*extension.extra_compile_args, "-fno-plt"]
+            extension.extra_link_args = [*extension.extra_link_args, "-Wl,-Bsymbolic-functions"]
+    return compiled
 
 
 def give_up(error: BaseException) -> None:
