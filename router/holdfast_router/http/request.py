@@ -167,7 +167,7 @@ def _plain(value: Any, fields: frozenset[str]) -> Any:
 
 def read_query(request: Request, kind: type[S]) -> S:
     """Decode the query string as an instance of ``kind``, or raise ``InvalidArgument``."""
-    return cast(S, _converted(_query_of(request), kind))
+    return cast(S, _converted(_query_of(request), kind, is_query=True))
 
 
 def _query_of(request: Request) -> dict[str, str]:

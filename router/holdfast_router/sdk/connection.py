@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from itertools import count
+from time import monotonic
 from typing import Final
 
 from holdfast.protocol.frames import OperationBatch, encode
@@ -40,6 +41,7 @@ class ClientConnection:
 
     __slots__ = (
         "admitted",
+        "agent",
         "attribution",
         "budgeted",
         "changing",
@@ -55,6 +57,7 @@ class ClientConnection:
         "penalized",
         "principal",
         "retry_abuse",
+        "since_s",
         "writes",
     )
 
@@ -67,6 +70,9 @@ class ClientConnection:
         self.kinds_allowed = b""
         """The operation kinds that the caller may use on any lock name, as returned by :func:`kinds_allowed`."""
         self.host = ""
+        self.agent = ""
+        """The name that the client's software gave in its HELLO."""
+        self.since_s = monotonic()
         self.attribution = ""
         """The API key id and the address that identify the caller to the groups."""
         self.meter = KeyMeter()

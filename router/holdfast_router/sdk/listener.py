@@ -25,6 +25,7 @@ from holdfast.protocol.frames import (
 )
 from holdfast.protocol.limits import (
     BATCH_BYTES_MAX,
+    CALLER_CHARS_MAX,
     HELLO_BYTES_MAX,
     HELLOS_WAITING_MAX,
     PROTOCOL_VERSION,
@@ -138,6 +139,9 @@ class ClientListener:
     @property
     def connections(self) -> Collection[Connection]:
         return self._callers.keys()
+
+    def callers(self) -> Collection[ClientConnection]:
+        return self._callers.values()
 
     def _on_flow(self, connection: Connection) -> None:
         caller = self._callers.get(connection)
@@ -274,6 +278,7 @@ class ClientListener:
             return
         caller.welcomed(principal)
         caller.host = host_of(connection)
+        caller.agent = hello.agent[:CALLER_CHARS_MAX]
         caller.attribution = attribution(principal, caller.host)
         caller.meter = self._directory.meters.use(principal, caller.host)
         if self._directory.is_fresh:
