@@ -1,0 +1,119 @@
+"""The description of the process behind a holder, a waiter or a session.
+
+A group stores it as opaque text of bounded length (see :meth:`ProcessInfo.pack`). Readers sanitise that text, so what a
+log entry does never depends on an interpreter's Unicode tables.
+"""
+
+from __future__ import annotations
+
+import os
+import socket
+import sys
+from typing import Final
+
+from msgspec import Struct
+
+from .errors import InvalidArgument
+from .redact import without_secrets
+
+VARIABLE: Final = "HOLDFAST_PROCESS"
+TEXT_BYTES_MAX: Final = 64
+"""The size at which a host name or a program name is cut off."""
+PID_MAX: Final = 2**32 - 1
+PACKED_BYTES_MAX: Final = 2 * TEXT_BYTES_MAX + len(f"\t{PID_MAX}\t")
+
+
+class ProcessInfo(Struct, frozen=True):
+    """A process, as its client describes it. The service does not verify the description.
+
+    Attributes:
+        host: The host name, or an empty string if it is withheld.
+        pid: The process id, or 0 if it is withheld.
+        program: The name of the program without its arguments, or an empty string if it is withheld.
+    """
+
+    host: str = ""
+    pid: int = 0
+    program: str = ""
+
+    def __bool__(self) -> bool:
+        return bool(self.host or self.pid or self.program)
+
+    def __str__(self) -> str:
+        place = " ".join(filter(None, (self.pid and f"pid {self.pid}", self.host and f"on {self.host}")))
+        if self.program:
+            return f"{self.program} ({place})" if place else self.program
+        return place if self.pid else f"a process {place}".rstrip()
+
+    def pack(self) -> bytes:
+        """Return the sanitised form that a group stores, which is empty if everything is withheld.
+
+        :meta private:
+        """
+        if not isinstance(self.host, str) or not isinstance(self.program, str):
+            raise InvalidArgument("the host and the program of a process must be strings")
+        if type(self.pid) is not int or not 0 <= self.pid <= PID_MAX:
+            raise InvalidArgument(f"the pid of a process must be a number from 0 to {PID_MAX}, got {self.pid!r}")
+        return f"{_clean(self.host)}\t{self.pid}\t{_clean(self.program)}".encode() if self else b""
+
+
+def unpack_process(packed: bytes | str) -> ProcessInfo | None:
+    """Return the sanitised description, or None if ``packed`` is empty or malformed."""
+    if not 0 < len(packed) <= PACKED_BYTES_MAX:
+        return None
+    fields = (packed if isinstance(packed, str) else packed.decode(errors="replace")).split("\t")
+    if len(fields) != 3 or (pid := _pid_of(fields[1])) is None:
+        return None
+    return ProcessInfo(_clean(fields[0]), pid, _clean(fields[2])) or None
+
+
+def local_process(given: ProcessInfo | bool | None = None) -> ProcessInfo:
+    """Describe the calling process. ``given`` is the ``process`` argument of ``connect``.
+
+    Call this again after a fork.
+    """
+    if isinstance(given, ProcessInfo):
+        return given
+    if given is not None and given is not False:
+        raise InvalidArgument(f"process must be a holdfast.ProcessInfo, False or None, got {type(given).__name__}")
+    setting = os.environ.get(VARIABLE, "").strip()
+    if given is False or setting.lower() == "none":
+        return ProcessInfo()
+    fields = {"host": socket.gethostname(), "pid": str(os.getpid()), "program": _program()}
+    for item in setting.split(",") if setting else ():
+        field, has_value, value = (part.strip() for part in item.partition("="))
+        if field not in fields or not has_value or (field == "pid" and _pid_of(value or "0") is None):
+            raise InvalidArgument(
+                f"{VARIABLE} must be 'none' or a list such as 'host=web-1,pid=,program=billing', got {_clean(item)!r}"
+            )
+        fields[field] = value
+    return ProcessInfo(fields["host"], int(fields["pid"] or 0), fields["program"])
+
+
+def _program() -> str:
+    """Return the name of the script, of the module that ``-m`` runs, or else of the interpreter."""
+    module = getattr(getattr(sys.modules.get("__main__"), "__spec__", None), "name", "__main__")
+    if isinstance(module, str) and module != "__main__":
+        return module.removesuffix(".__main__")
+    script = next(iter(getattr(sys, "argv", ())), "")
+    # A program may have rewritten argv[0] to a title that includes its arguments, which can contain secrets.
+    if not isinstance(script, str) or script.startswith("-") or not (script.split() == [script] or _is_file(script)):
+        script = ""
+    return (script or sys.executable or "python").replace(os.sep, "/").rstrip("/").rpartition("/")[2]
+
+
+def _is_file(path: str) -> bool:
+    return os.path.isfile(path)  # noqa: PTH113 - importing pathlib would slow down the start of every program
+
+
+def _pid_of(text: str) -> int | None:
+    is_number = text.isascii() and text.isdecimal() and len(text) <= len(str(PID_MAX))
+    return int(text) if is_number and int(text) <= PID_MAX else None
+
+
+def _clean(text: str) -> str:
+    """Hide secrets, replace characters that are not printable, and cut the text off at ``TEXT_BYTES_MAX``."""
+    text = without_secrets(text[: 16 * TEXT_BYTES_MAX])
+    if not text.isprintable():
+        text = "".join(character if character.isprintable() else "?" for character in text)
+    return text.encode()[:TEXT_BYTES_MAX].decode(errors="ignore")
