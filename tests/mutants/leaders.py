@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from math import inf
 
-from holdfast._client.recipes import election, sigterm, windows
-from holdfast._client.recipes.windows import Windows
+from holdfast._client.recipes import election, sigterm
+from holdfast._steps import windows
+from holdfast._steps.windows import Windows
 from holdfast._transport import exit_handlers
 
 from .mutant import Mutant, Promise, Selection, patch

@@ -7,13 +7,14 @@ from typing import Any
 from msgspec.structs import replace
 
 from holdfast._client import factories
-from holdfast._client.recipes import claims, gate, lock_set, once
+from holdfast._client.recipes import lock_set
 from holdfast._client.recipes.base import RecipeLock, WaitLimit, names_of
 from holdfast._client.recipes.claims import Claim
 from holdfast._client.recipes.election import Election, Leader, Leadership, Observing
 from holdfast._client.recipes.lock_set import LockSet
 from holdfast._client.recipes.once import Once
-from holdfast._client.recipes.parallel import Attempt, Parallel, ask_each
+from holdfast._steps import claims, gate, once
+from holdfast._steps.parallel import Attempt, Parallel, ask_each
 from holdfast.core.batch import NOBODY, Batch
 from holdfast.core.call import Answer
 from holdfast.core.finish import Finish

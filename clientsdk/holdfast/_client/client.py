@@ -14,15 +14,15 @@ from holdfast._client.factories import new_claim, new_lock, new_lock_set, new_on
 from holdfast._client.info import LockInfo, SessionInfo, lock_info, session_info
 from holdfast._client.lock import Lock, Semaphore
 from holdfast._client.negative_cache import NegativeCache
-from holdfast._client.recipes import claims
 from holdfast._client.recipes.claims import Claim
 from holdfast._client.recipes.election import Election, Terms, step_down
-from holdfast._client.recipes.gate import GATE_KEPT, pass_gate
 from holdfast._client.recipes.lock_set import Contended, LockSet
 from holdfast._client.recipes.once import Once
 from holdfast._client.reprs import client_repr
 from holdfast._client.session import Session
 from holdfast._client.watch import Watching
+from holdfast._steps import claims
+from holdfast._steps.gate import GATE_KEPT, pass_gate
 from holdfast._transport.agent_tasks import LinkWithAgent
 from holdfast._transport.base import Connector
 from holdfast._util.arguments import Release, Seconds, metadata_of, prefix_of, ttl_ms_of

@@ -6,10 +6,11 @@ from collections.abc import Iterable
 from datetime import tzinfo
 from typing import Any, TypeVar
 
-from holdfast._client.recipes.claims import ClaimSteps, History, choice_of
+from holdfast._client.recipes.claims import ClaimSteps
 from holdfast._client.recipes.lock_set import Contended, LockSetSteps, sorted_names
 from holdfast._client.recipes.once import OnceSteps
-from holdfast._client.recipes.windows import windows_of
+from holdfast._steps.claims import History, choice_of
+from holdfast._steps.windows import windows_of
 from holdfast._transport.base import Connector
 from holdfast._util.arguments import (
     Release,

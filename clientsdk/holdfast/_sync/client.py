@@ -10,9 +10,9 @@ from typing import Any, Self
 import holdfast
 from holdfast._client.factories import new_claim, new_lock, new_lock_set, new_once, new_semaphore, new_steal
 from holdfast._client.info import LockInfo, SessionInfo
-from holdfast._client.recipes.gate import GATE_KEPT
 from holdfast._client.reprs import client_repr
 from holdfast._client.revoking import force_release, notify_of_steal
+from holdfast._steps.gate import GATE_KEPT
 from holdfast._sync.process import ProcessClient
 from holdfast._util.arguments import Release, Seconds, max_hold_ms_of
 from holdfast._util.blocks import Block, watch_block, watched

@@ -20,6 +20,7 @@ from holdfast.core.client import ClientCore
 from holdfast.core.lease import GroupClient
 from holdfast.core.lock import Hold
 from holdfast.core.runtime import Waiter, fail, settle
+from holdfast.core.trace import TraceContext
 from holdfast.errors import (
     ClientClosed,
     Forbidden,
@@ -101,6 +102,9 @@ class Connector:
 
     reporter: Reporter | None = None
     """The telemetry reporter, or None if the application does not use telemetry."""
+
+    trace: TraceContext | None = None
+    """The trace context of a recipe's steps. It is None in the SDK, where ``reporter`` starts a span for each step."""
 
     releases_lazily = True
     """Whether ``release="lazy"`` has an effect. It must not if the client also acquires locks through the agent's own

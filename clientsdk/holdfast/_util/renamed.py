@@ -50,6 +50,8 @@ RENAMED: Final = {
     "holdfast.negative_cache": "holdfast._client.negative_cache",
     "holdfast.process": "holdfast._sync.process",
     "holdfast.recipes": "holdfast._client.recipes",
+    "holdfast.recipes.gate": "holdfast._steps.gate",
+    "holdfast.recipes.parallel": "holdfast._steps.parallel",
     "holdfast.reporting": "holdfast._transport.reporting",
     "holdfast.sampling": "holdfast._util.sampling",
     "holdfast.semaphore": "holdfast._client.lock",

@@ -46,7 +46,8 @@ class ClaimHold(Hold):
             else:
                 self._fail(error)
             return
-        batch = group.writes.call(self, CLAIM, self._prefix, 0, SDK_HELD, self.ttl_ms, wait_ms, self.options)
+        mark = 0 if self._listener is None else SDK_HELD
+        batch = group.writes.call(self, CLAIM, self._prefix, 0, mark, self.ttl_ms, wait_ms, self.options)
         self._batch, self._at = batch, len(batch.callers) - 1
         if self.trace is not None:
             batch.trace_last(self.trace)

@@ -15,9 +15,9 @@ from holdfast.protocol.frames import Kind, MarkKind, Reason, Status
 from holdfast.protocol.levels import HARDENED
 from holdfast.protocol.limits import MARK_TTL_MS_MAX
 
+from .client import ClientCore
 from .late_loss import TAKEN, LossQuery
-from .lease import DRIFT, ELSEWHERE_MS, ROUNDING_MS
-from .lock import Hold
+from .lease import DRIFT, ELSEWHERE_MS, ROUNDING_MS, Lease
 from .refusals import refusal
 from .runtime import RETRY_MS_MAX, Waiter, fail, settle
 from .trace import TraceContext
@@ -40,8 +40,19 @@ class Record(NamedTuple):
     ttl_ms: int = 0
 
 
+class Work(NamedTuple):
+    """The grant under which the work was done. No hold manages it any more."""
+
+    name: str
+    token: int
+    until_ms: float
+    """The time after which the operations are no longer retried."""
+    lease: Lease | None = None
+    """The grant's lease, if this client acquired it. The group can then report why the grant was lost."""
+
+
 class Finish:
-    """Takes over a held lock, records the work as done and releases the lock.
+    """Records the work as done and releases its lock.
 
     At cluster level 5 and above this is a single FINISH operation. Below that level it takes two operations: the
     release is sent only after the group has confirmed the record, so that the two cannot be reordered. Both are retried
@@ -53,11 +64,10 @@ class Finish:
     """
 
     def __init__(
-        self, hold: Hold, record: Record, waiter: Waiter, trace: TraceContext | None = None, *, patient: bool
+        self, core: ClientCore, work: Work, record: Record, waiter: Waiter, trace: TraceContext | None, *, patient: bool
     ) -> None:
-        self._core, self._name, self._token = hold.core, hold.name, hold.token
-        self._until_ms = hold.until_ms
-        self._lease = hold.lease
+        self._core = core
+        self._name, self._token, self._until_ms, self._lease = work
         self._record = record
         self._waiter = waiter
         self._trace = trace
@@ -70,7 +80,6 @@ class Finish:
         """
         self._error: HoldfastError | None = None
         """The reason why the group did not record the work."""
-        hold.leave_to_its_caller()
         self._send()
 
     def _send(self) -> None:

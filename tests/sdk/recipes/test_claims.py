@@ -10,7 +10,7 @@ import holdfast
 import holdfast.admin
 import holdfast.sync
 from holdfast import Client
-from holdfast._client.recipes.parallel import THROTTLED_MS_MAX
+from holdfast._steps.parallel import THROTTLED_MS_MAX
 from holdfast.protocol.errors import Code
 from holdfast.protocol.frames import Kind, encode
 from holdfast.protocol.limits import CLAIM_NAMES_MAX, DEPTH_MAX, OPERATIONS_PER_BATCH_MAX

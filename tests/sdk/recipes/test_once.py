@@ -12,7 +12,7 @@ import holdfast
 import holdfast.admin
 import holdfast.sync
 from holdfast import Client
-from holdfast._client.recipes.once import CLOCK_ALLOWANCE_MS
+from holdfast._steps.once import CLOCK_ALLOWANCE_MS
 from holdfast._util.arguments import EVERY_S_MAX, EVERY_S_MIN
 from holdfast.protocol.frames import Kind
 from holdfast.testing import Simulation

@@ -7,7 +7,7 @@ from dataclasses import dataclass, field, replace
 from math import inf
 
 import holdfast
-from holdfast._client.recipes.once import CLOCK_ALLOWANCE_MS
+from holdfast._steps.once import CLOCK_ALLOWANCE_MS
 from tests.simulation.plan import JOBS, SKEW_S, Plan, Step
 from tests.simulation.processes import DRIFT
 from tests.simulation.recipes.program import Program, Recipe

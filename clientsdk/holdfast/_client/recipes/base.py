@@ -3,44 +3,24 @@
 from __future__ import annotations
 
 import weakref
-from collections.abc import Iterable
 from functools import partial
-from math import inf
 from typing import Any, Self
 
 from holdfast._client.base_lock import BaseLock, LostCallback
 from holdfast._client.lock import Lock
+from holdfast._steps.base import Recipe, WaitLimit, names_of
 from holdfast._transport.base import Connector
-from holdfast.core.finish import Finish, Record, unrecorded
+from holdfast.core.finish import Finish, Record, Work, unrecorded
 from holdfast.core.lock import HELD, LOST, Hold
 from holdfast.core.runtime import Waiter
 from holdfast.core.trace import TraceContext
-from holdfast.errors import AlreadyHeld, InvalidArgument, LockLost, NotHeld
+from holdfast.errors import AlreadyHeld, LockLost, NotHeld
 from holdfast.protocol.frames import Options, Reason
-from holdfast.protocol.limits import WAIT_MS_MAX
-from holdfast.protocol.names import check_name
+
+__all__ = ["RecipeLock", "RecipeSteps", "WaitLimit", "names_of"]  # Release 0.4.0 defined the last two here.
 
 
-class WaitLimit:
-    """The deadline that all steps of one acquire share."""
-
-    def __init__(self, link: Connector, wait_ms: int) -> None:
-        self._clock = link.core.clock
-        self._until_ms = self._clock() + wait_ms if wait_ms < WAIT_MS_MAX else inf
-        self.seconds = wait_ms / 1000 if wait_ms < WAIT_MS_MAX else None
-        self.only_tries = wait_ms == 0
-
-    @property
-    def is_over(self) -> bool:
-        return self._clock() >= self._until_ms
-
-    @property
-    def left_ms(self) -> int:
-        """The time limit for the next request, in milliseconds."""
-        return 0 if self.only_tries else round(min(max(self._until_ms - self._clock(), 1), WAIT_MS_MAX))
-
-
-class RecipeSteps(BaseLock[Any]):
+class RecipeSteps(BaseLock[Any], Recipe):
     """The logic that all recipes share, for both asyncio and threads.
 
     Each grant of a recipe stands for different work: another claimed name, time window or leadership term. So every
@@ -148,12 +128,12 @@ class RecipeSteps(BaseLock[Any]):
     # Steps.
 
     @property
+    def _step_link(self) -> Connector:
+        return self._link
+
+    @property
     def _is_active(self) -> bool:
         return self._is_taking or super()._is_active
-
-    async def _obtain(self, limit: WaitLimit) -> None:
-        """Run the recipe's steps, which either leave ``_hold`` held or raise an error."""
-        raise NotImplementedError
 
     async def take(self, wait_ms: int | None = None) -> None:
         while self._replaced:
@@ -191,7 +171,10 @@ class RecipeSteps(BaseLock[Any]):
 
     def _start_finish(self, record: Record, waiter: Waiter, trace: TraceContext | None, *, patient: bool) -> None:
         """Record the work and release the held lock. See :class:`holdfast.core.finish.Finish`."""
-        Finish(self._hold, record, waiter, trace, patient=patient)
+        hold = self._hold
+        work = Work(hold.name, hold.token, hold.until_ms, hold.lease)
+        hold.leave_to_its_caller()
+        Finish(hold.core, work, record, waiter, trace, patient=patient)
         self._note_release()
 
     async def _finish(self, record: Record, *, patient: bool) -> None:
@@ -224,8 +207,9 @@ class RecipeSteps(BaseLock[Any]):
         if self._link.reporter is not None:
             self._link.reporter.lost(Reason.RELEASED, self._granted_ms)
 
-    def _new_hold(self, name: str, wait_ms: int) -> Hold:
-        return Hold(self._link.core, name, self._ttl_ms, wait_ms, self._options, None, True)
+    def _check_held(self) -> None:
+        if not self._is_valid:
+            raise self._not_held()
 
     async def _take_by_name(self, limit: WaitLimit) -> None:
         await super().take(limit.left_ms)
@@ -242,13 +226,3 @@ class RecipeLock(RecipeSteps, Lock):
 
     def _bequeath(self, place: Self) -> None:
         """Do nothing. A new task must not inherit its creator's grant, because it may be working under another one."""
-
-
-def names_of(names: Iterable[str]) -> list[str]:
-    """Validate the names and remove duplicates, preserving their order."""
-    if isinstance(names, str | bytes) or not isinstance(names, Iterable):
-        raise InvalidArgument(f"names must be a list of lock names such as ['a', 'b'], got {names!r:.40}")
-    found = list(names)
-    for name in found:
-        check_name(name)
-    return list(dict.fromkeys(found))

@@ -1,30 +1,29 @@
-"""Leader election. The leader holds the lock, its value is the lock's metadata, and the candidates are the queue."""
+"""The objects of a leader election. ``holdfast._steps.election`` has its requests."""
 
 from __future__ import annotations
 
 import asyncio
-import logging
 import threading
-from dataclasses import dataclass
 from typing import Final, Self, TypeVar
 
 import msgspec
 
-from holdfast._client.info import LockInfo, lock_info
 from holdfast._client.signals import Signal
 from holdfast._client.watch import Watching
+from holdfast._steps.base import WaitLimit
+from holdfast._steps.election import DEPOSED, Campaigning, Leader, Succession, candidates, leader_in, proclaim
+from holdfast._steps.parallel import accepted
 from holdfast._transport.base import Connector
 from holdfast._util.arguments import Seconds, metadata_of, wait_ms_of
-from holdfast.errors import LockLost, LockTimeout, NotHeld, Unavailable
-from holdfast.protocol.frames import Kind, LockView, Options, Reason, Status, WaiterView
+from holdfast.errors import LockLost, NotHeld
+from holdfast.protocol.frames import Kind, LockView, Options, Reason
 
-from .base import RecipeLock, RecipeSteps, WaitLimit
-from .parallel import accepted, ask_each
+from .base import RecipeLock, RecipeSteps
 from .resigning import LateResignation, must_wait, note_leader, wait_for_threads
 from .sigterm import exit_on_sigterm
 
-CAMPAIGN_PAUSE_S: Final = 0.5
-"""The longest pause before a campaign is retried after an outage."""
+__all__ = ["Election", "Leader", "Leadership", "LeadershipSteps", "Observing", "Terms", "step_down"]
+
 STEP_DOWN_S: Final = 5.0
 """How long a closing client waits for its leaders to leave their blocks. It then waits as long for their threads."""
 
@@ -32,24 +31,7 @@ Terms = dict["Leadership", Signal[bool]]
 """The leaderships of a client that are inside an ``async with`` block, each with a signal that is set when it ends."""
 
 
-@dataclass(frozen=True, slots=True)
-class Leader:
-    """The leader of an election.
-
-    Attributes:
-        value: The value that the leader passed to ``campaign`` or ``proclaim``.
-        token: The fencing token of the leader's term. Every later leader has a higher one.
-    """
-
-    value: bytes
-    token: int
-
-
-def _leader_in(info: LockInfo) -> Leader | None:
-    return Leader(info.holders[0].metadata, info.holders[0].token) if info.holders else None
-
-
-class LeadershipSteps(RecipeSteps):
+class LeadershipSteps(Campaigning, RecipeSteps):
     """The logic of a campaign and of the term that follows it, for both asyncio and threads."""
 
     def __init__(
@@ -66,21 +48,8 @@ class LeadershipSteps(RecipeSteps):
         self._link.start()
 
     async def _obtain(self, limit: WaitLimit) -> None:
-        while True:
-            try:
-                await super()._ready(limit.left_ms)
-                await self._take_by_name(limit)
-                note_leader(self._hold)
-                return
-            except LockTimeout:
-                if limit.seconds is not None:
-                    raise LockTimeout(self._name, limit.seconds) from None
-            except (Unavailable, LockLost) as error:
-                if limit.is_over:
-                    raise
-                self._link.core.check_open()
-                self._link.log(logging.WARNING, "retrying the campaign for %r after an error: %s", self._name, error)
-                await self._link.pause(min(CAMPAIGN_PAUSE_S * self._link.rng.random(), limit.left_ms / 1000))
+        await super()._obtain(limit)
+        note_leader(self._hold)
 
     async def leave(self, *, lost_for_certain: bool = False) -> LockLost | NotHeld | None:
         # A thread's steps may run in another thread. A task's steps run in the thread that leaves the block.
@@ -107,12 +76,10 @@ class LeadershipSteps(RecipeSteps):
         return True
 
     async def _proclaim(self, value: bytes | str) -> None:
-        if not self._is_valid:
-            raise self._not_held()
-        options, hold, token = Options(metadata=metadata_of(value)), self._hold, self._hold.token
-        [(status, _, _)] = await ask_each(self._link, Kind.PROCLAIM, [self._name], token=token, options=options)
-        if status != Status.OK:
-            hold.lose(Reason.EXPIRED, "the service no longer lists this client as the leader")
+        self._check_held()
+        hold, token = self._hold, self._hold.token
+        if not await proclaim(self._link, self._name, token, value):
+            hold.lose(Reason.EXPIRED, DEPOSED)
             raise LockLost(self._name, token, hold.reason or Reason.RELEASED, hold.text)
 
 
@@ -202,8 +169,7 @@ class Observing:
 
     def __init__(self, watching: Watching) -> None:
         self._watching = watching
-        self._has_begun = False
-        self._leader: Leader | None = None
+        self._succession = Succession()
 
     def __repr__(self) -> str:
         return f"<holdfast.Observing via {self._watching!r}>"
@@ -212,11 +178,9 @@ class Observing:
         return self
 
     async def __anext__(self) -> Leader | None:
-        while True:
-            leader = _leader_in(await anext(self._watching))
-            if leader != self._leader or not self._has_begun:
-                self._has_begun, self._leader = True, leader
-                return leader
+        while not self._succession.is_news((await anext(self._watching)).holders):
+            pass
+        return self._succession.leader
 
     async def aclose(self) -> None:
         """Stop observing. A pending ``anext`` raises ``StopAsyncIteration``."""
@@ -287,7 +251,7 @@ class Election:
             Unavailable: If the service did not respond within the client's ``timeout``.
         """
         _, _, view = accepted(await self._link.ask(Kind.GET, self.name), self.name)
-        return _leader_in(lock_info(msgspec.convert(view, LockView)))
+        return leader_in(msgspec.convert(view, LockView).holders)
 
     async def candidates(self) -> list[bytes]:
         """Ask the service for the candidates that are waiting to lead.
@@ -298,8 +262,7 @@ class Election:
         Raises:
             Unavailable: If the service did not respond within the client's ``timeout``.
         """
-        [(_, _, views)] = await ask_each(self._link, Kind.WAITERS, [self.name])
-        return [view.metadata for view in msgspec.convert(views, list[WaiterView])]
+        return await candidates(self._link, self.name)
 
     def observe(self) -> Observing:
         """Follow the leader of the election.

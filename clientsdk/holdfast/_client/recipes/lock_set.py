@@ -16,6 +16,8 @@ from typing import Final, NoReturn, Self
 
 import msgspec
 
+from holdfast._steps.base import WaitLimit, names_of
+from holdfast._steps.parallel import Attempt, Parallel, Pending, accepted
 from holdfast._transport.base import Connector
 from holdfast._util.arguments import Seconds, ttl_ms_of
 from holdfast.core.lock import HELD, LOST, Hold
@@ -33,8 +35,7 @@ from holdfast.errors import (
 )
 from holdfast.protocol.frames import Kind, LockView, Options, Reason, Status
 
-from .base import RecipeLock, RecipeSteps, WaitLimit, names_of
-from .parallel import Attempt, Parallel, Pending, accepted
+from .base import RecipeLock, RecipeSteps
 
 LOCK_SET_NAMES_MAX: Final = 1024
 TRIES_AFTER_WAIT: Final = 8

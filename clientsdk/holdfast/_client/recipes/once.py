@@ -1,8 +1,4 @@
-"""Runs a job once per time window, however many hosts try.
-
-The lock keeps runs from overlapping and provides the fencing token. A *window mark*, which the service stores with the
-lock name, records the last window in which the job ran.
-"""
+"""The lock object of a job that runs once per time window. ``holdfast._steps.once`` starts its runs."""
 
 from __future__ import annotations
 
@@ -12,36 +8,30 @@ from collections.abc import Callable, Coroutine
 from functools import wraps
 from typing import Any, Final, ParamSpec, Self, TypeVar
 
-import msgspec
-
+from holdfast._steps.base import WaitLimit
+from holdfast._steps.once import Starting
+from holdfast._steps.windows import Windows
 from holdfast._transport.base import Connector
-from holdfast.core.finish import Record, mark_ttl_ms
 from holdfast.errors import (
-    Conflict,
     InvalidArgument,
     LockLost,
-    LockTimeout,
     NotDue,
     NotHeld,
     OutcomeUnknown,
     Throttled,
     Unavailable,
 )
-from holdfast.protocol.frames import Kind, LockView, MarkKind, Options, Status
+from holdfast.protocol.frames import Options
 
-from .base import RecipeLock, RecipeSteps, WaitLimit
-from .parallel import ask_each
-from .windows import Windows
+from .base import RecipeLock, RecipeSteps
 
 P = ParamSpec("P")
 T = TypeVar("T")
 
-CLOCK_ALLOWANCE_MS: Final = 300_000
-"""The tolerated difference between the callers' wall clocks. A mark outlasts its window by this much."""
 RECORD_PAUSE_S: Final = 0.2
 
 
-class OnceSteps(RecipeSteps):
+class OnceSteps(Starting, RecipeSteps):
     """The logic of a ``once`` job, for both asyncio and threads."""
 
     def __init__(
@@ -54,9 +44,7 @@ class OnceSteps(RecipeSteps):
 
     def _reset(self) -> None:
         super()._reset()
-        self._called_ms = 0
-        """The wall-clock time of the call, which determines the window of this run."""
-        self._window_ms = 0
+        self._called_ms = self._window_ms = 0
         self._succeeded = False
         self._must_record = False
         """Whether the window is still unused, and must be marked as used when the run succeeds."""
@@ -90,61 +78,7 @@ class OnceSteps(RecipeSteps):
 
     async def _obtain(self, limit: WaitLimit) -> None:
         self._succeeded, self._must_record = False, self._retry
-        # Read the mark first. A host whose clock is still in the last window must not keep the lock from a host that is
-        # due.
-        [(_, _, view)] = await ask_each(self._link, Kind.GET, [self._name], wait_ms=limit.left_ms)
-        self._link.core.check_acquire(self._name, self._options)
-        self._find_window()
-        for mark in msgspec.convert(view, LockView).marks:
-            if mark.kind == MarkKind.WINDOW:
-                self._check_due(mark.value)
-        try:
-            await self._take_by_name(limit)
-        except LockTimeout:
-            raise NotDue(self._name, running=True) from None
-        self._find_window()
-        if self._retry or not self._windows.are_plain:
-            # A mark of 0 uses up no window. Setting it returns the last mark, and reserves the quota for the real one.
-            await self._mark_if_due(0, limit)
-        if not self._retry:
-            # All callers of a window send the same value here, so the service accepts it from only one of them.
-            await self._mark_if_due(self._window_ms, limit)
-            if self._record.value > self._window_ms:
-                await self._mark(self._record.value, limit.left_ms)
-        if not self._is_valid:
-            raise self._not_held()
-
-    def _find_window(self) -> None:
-        self._called_ms = int(self._link.wall_ms())
-        self._window_ms = self._windows.start_for_call(self._called_ms)
-
-    async def _mark_if_due(self, window_ms: int, limit: WaitLimit) -> None:
-        last_ms = await self._mark(window_ms, limit.left_ms)
-        if last_ms is not None:
-            self._check_due(last_ms)
-
-    def _check_due(self, last_ms: int) -> None:
-        ahead_ms = self._windows.start_at(last_ms) - self._link.wall_ms()
-        if ahead_ms > self._windows.tolerance_ms + CLOCK_ALLOWANCE_MS:
-            raise Conflict(
-                f"job {self._name!r} has run for a window that begins in {ahead_ms / 1000:.0f} s by this host's clock. "
-                "Correct the clock that is wrong; if it was another host's, run 'holdfast locks unmark' for this name"
-            )
-        if not self._windows.is_due(self._called_ms, last_ms):
-            raise NotDue(self._name, running=False)
-
-    @property
-    def _record(self) -> Record:
-        ttl_ms = mark_ttl_ms(self._windows.longest_ms + CLOCK_ALLOWANCE_MS)
-        return Record(MarkKind.WINDOW, self._windows.mark_for_call(self._called_ms), ttl_ms)
-
-    async def _mark(self, window_ms: int, wait_ms: int = 0) -> int | None:
-        """Increase the mark to ``window_ms``. Return None if that succeeded, and otherwise the mark's current value."""
-        [(status, last_ms, _)] = await ask_each(
-            self._link, Kind.MARK, [self._name], token=window_ms, lease=int(MarkKind.WINDOW),
-            ttl_ms=self._record.ttl_ms, wait_ms=wait_ms,
-        )  # fmt: skip
-        return None if status == Status.OK else last_ms
+        await super()._obtain(limit)
 
     async def _record_success(self) -> None:
         until_ms = self._link.core.clock() + self._ttl_ms

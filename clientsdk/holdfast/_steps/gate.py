@@ -5,19 +5,19 @@ from __future__ import annotations
 from datetime import timedelta
 from typing import Final
 
-from holdfast._transport.base import Connector
 from holdfast._util.arguments import Seconds, keep_ms_of, token_of
 from holdfast.core.finish import mark_ttl_ms
 from holdfast.fencing import TokenTooOld, check_token
 from holdfast.protocol.frames import Kind, MarkKind, Status
 from holdfast.protocol.names import check_name
 
+from .base import StepLink
 from .parallel import ask_each
 
 GATE_KEPT: Final = timedelta(days=7)
 
 
-async def pass_gate(link: Connector, resource: str, token: int, keep: Seconds | None) -> None:
+async def pass_gate(link: StepLink, resource: str, token: int, keep: Seconds | None) -> None:
     check_name(resource)
     check_token(token_of(token))
     [(status, newest, _)] = await ask_each(

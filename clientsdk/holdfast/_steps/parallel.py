@@ -7,7 +7,6 @@ from functools import partial
 from math import inf
 from typing import Any, Final, TypeVar
 
-from holdfast._transport.base import Connector
 from holdfast.core.call import Answer, CoordinatingCall
 from holdfast.core.lock import HELD, Hold
 from holdfast.core.refusals import refusal
@@ -16,6 +15,8 @@ from holdfast.core.trace import TraceContext
 from holdfast.errors import HoldfastError, QuotaExceeded, Throttled, after_a_change
 from holdfast.protocol.frames import Kind, Options, Reason, Status
 from holdfast.protocol.limits import OPERATIONS_PER_BATCH_MAX
+
+from .base import StepLink
 
 T = TypeVar("T")
 
@@ -26,10 +27,10 @@ THROTTLED_MS_MAX: Final = 60_000.0
 class Parallel:
     """A group of concurrent requests. It wakes the caller whenever one of them completes."""
 
-    def __init__(self, link: Connector) -> None:
+    def __init__(self, link: StepLink) -> None:
         self._link = link
         self._waiter: Waiter | None = None
-        self.trace: TraceContext | None = None
+        self.trace: TraceContext | None = link.trace
 
     async def traced(self, operation: str, name: str, work: Callable[[], Awaitable[T]]) -> T:
         """Run ``work`` as one span, if the program has telemetry."""
@@ -96,11 +97,11 @@ class Attempt(Pending):
     The caller either passes the hold to a lock object or releases it.
     """
 
-    def __init__(self, parallel: Parallel, hold: Hold) -> None:
+    def __init__(self, parallel: Parallel, hold: Hold, *, is_relied_on: bool = True) -> None:
         super().__init__(parallel)
         self.hold = hold
         hold.trace = parallel.trace
-        hold.acquire(self, self)
+        hold.acquire(self, self if is_relied_on else None)
 
     @property
     def is_held(self) -> bool:
@@ -112,7 +113,7 @@ class Attempt(Pending):
 
 
 async def ask_each(
-    link: Connector,
+    link: StepLink,
     kind: Kind,
     names: Sequence[str],
     *,

@@ -1,0 +1,101 @@
+"""What the steps need from the client that runs them."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from math import inf
+from typing import TYPE_CHECKING, Any, Protocol
+
+from holdfast.core.client import ClientCore
+from holdfast.core.lock import Hold
+from holdfast.core.trace import TraceContext
+from holdfast.errors import InvalidArgument
+from holdfast.protocol.frames import Options
+from holdfast.protocol.limits import WAIT_MS_MAX
+from holdfast.protocol.names import check_name
+
+if TYPE_CHECKING:
+    from holdfast.otel import Reporter
+
+
+class StepLink(Protocol):
+    """A client's transport, as the steps use it. See :class:`holdfast._transport.base.Connector`."""
+
+    @property
+    def core(self) -> ClientCore: ...
+    @property
+    def waiter(self) -> Callable[[], Any]: ...
+    @property
+    def wall_ms(self) -> Callable[[], float]: ...
+    @property
+    def reporter(self) -> Reporter | None: ...
+    @property
+    def trace(self) -> TraceContext | None: ...
+    async def ready(self, limit_s: float = inf) -> None: ...
+    async def pause(self, seconds: float) -> None: ...
+    def log(self, level: int, text: str, /, *what: object) -> None: ...
+
+
+class WaitLimit:
+    """The deadline that all steps of one acquire share."""
+
+    def __init__(self, link: StepLink, wait_ms: int) -> None:
+        self._clock = link.core.clock
+        self._until_ms = self._clock() + wait_ms if wait_ms < WAIT_MS_MAX else inf
+        self.seconds = wait_ms / 1000 if wait_ms < WAIT_MS_MAX else None
+        self.only_tries = wait_ms == 0
+
+    @property
+    def is_over(self) -> bool:
+        return self._clock() >= self._until_ms
+
+    @property
+    def left_ms(self) -> int:
+        """The time limit for the next request, in milliseconds."""
+        return 0 if self.only_tries else round(min(max(self._until_ms - self._clock(), 1), WAIT_MS_MAX))
+
+
+class Recipe:
+    """The base class of the steps that acquire a lock. The class that runs them owns the hold, and gives it up if
+    :meth:`_obtain` raises an error."""
+
+    _hold: Hold
+    _name: str
+    _ttl_ms: int
+    _options: Options | None
+
+    _is_relied_on = True
+    """Whether another client's release must wait for the holder, as it does for a lock object."""
+
+    @property
+    def _step_link(self) -> StepLink:
+        raise NotImplementedError
+
+    async def _obtain(self, limit: WaitLimit) -> None:
+        """Run the recipe's steps, which either leave ``_hold`` held or raise an error."""
+        raise NotImplementedError
+
+    def _new_hold(self, name: str, wait_ms: int) -> Hold:
+        return Hold(self._step_link.core, name, self._ttl_ms, wait_ms, self._options, None, True)
+
+    async def _take_by_name(self, limit: WaitLimit) -> None:
+        """Acquire ``_name`` in ``_hold``."""
+        raise NotImplementedError
+
+    def _adopt(self, hold: Hold) -> None:
+        """Make a hold that an attempt has acquired the ``_hold``."""
+        raise NotImplementedError
+
+    def _check_held(self) -> None:
+        """Raise ``LockLost`` if ``_hold`` has been lost since its grant."""
+        raise NotImplementedError
+
+
+def names_of(names: Iterable[str]) -> list[str]:
+    """Validate the names and remove duplicates, preserving their order."""
+    if isinstance(names, str | bytes) or not isinstance(names, Iterable):
+        raise InvalidArgument(f"names must be a list of lock names such as ['a', 'b'], got {names!r:.40}")
+    found = list(names)
+    for name in found:
+        check_name(name)
+    return list(dict.fromkeys(found))

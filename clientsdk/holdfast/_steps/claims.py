@@ -1,0 +1,278 @@
+"""Claims. A claim locks any one name from a list, or any one of the names that are offered under a prefix.
+
+A claim tries the shard groups one after another, in random order so that none is starved. It waits in all groups at
+once only if none has a free name. That is costly: each group may then grant a name, and all but one must be released
+again.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections import deque
+from collections.abc import Iterable
+from functools import partial
+from math import inf
+from typing import Final, NamedTuple
+
+from msgspec.structs import replace
+
+from holdfast._util.arguments import prefix_of
+from holdfast.core.claim import ClaimHold
+from holdfast.core.client import ClientCore
+from holdfast.core.finish import Record
+from holdfast.core.lease import GroupClient
+from holdfast.core.lock import WAITING, Hold
+from holdfast.errors import (
+    InvalidArgument,
+    InvalidName,
+    LockLost,
+    LockTimeout,
+    QuotaExceeded,
+    Throttled,
+    Unavailable,
+)
+from holdfast.protocol.frames import Kind, MarkKind, Options, Status
+from holdfast.protocol.limits import CLAIM_BYTES_MAX, CLAIM_NAMES_MAX, DEPTH_MAX
+from holdfast.protocol.names import SEPARATORS, check_name, prefixes_of, tag_of
+
+from .base import Recipe, StepLink, WaitLimit, names_of
+from .parallel import Attempt, Parallel, ask_each
+
+EMPTY_MS: Final = 100.0
+"""The time for which a client's waiting claims skip a group that had no free offers."""
+SLOW_MS: Final = 1000.0
+"""The time after which a claim tries the next group, although the previous one has not responded yet."""
+SLOW_SKIPPED_MS: Final = 5000.0
+"""The time for which a client's claims skip a group that was slow to respond."""
+SAME_GROUP_SHARE: Final = 0.9
+"""The fraction of claims that, right after a ``done(wait=False)``, first try the same shard group and share its batch.
+
+The remaining claims keep the other groups from starving.
+"""
+REMEMBERED_MAX: Final = 4096
+WITHDRAWAL: Final = Record(MarkKind.OFFER)
+
+
+class History:
+    """Hints that a client has collected from earlier claims. They only affect speed, and can be dropped at any time."""
+
+    def __init__(self) -> None:
+        self.skipped: dict[tuple[str, int], float] = {}
+        """The time until which a group is not worth trying, by prefix and group number."""
+        self.backoffs_ms: dict[str, float] = {}
+        """For each claimed name, the backoff to apply if its work is left unfinished once more."""
+        self.finishing: GroupClient | None = None
+        """The group for which a ``done(wait=False)`` has just been queued."""
+
+
+class Choice(NamedTuple):
+    """The candidates of a claim, which are either a list of names or the names offered under a prefix."""
+
+    names: list[str]
+    prefix: str
+
+    @property
+    def title(self) -> str:
+        """The text that stands for the claim's name in errors."""
+        return f"{self.prefix}*" if self.prefix else f"any of {len(self.names)} names"
+
+
+def choice_of(names: Iterable[str] | None, prefix: str | None) -> Choice:
+    if names is not None and prefix is None:
+        return Choice(names_of(names), "")
+    if names is not None or prefix is None:
+        raise InvalidArgument("pass exactly one of names and prefix")
+    if not prefix_of(prefix).endswith(SEPARATORS):
+        raise InvalidArgument(f"prefix must end with '/' or ':', as in 'orders/', got {prefix!r}")
+    check_name(prefix)
+    return Choice([], prefix)
+
+
+class _Request(NamedTuple):
+    group: GroupClient
+    names: list[str]
+
+
+def _requests_for(core: ClientCore, choice: Choice) -> list[_Request]:
+    """Return one request for each group involved, or several if a group's names exceed the limits of one request."""
+    if choice.prefix:
+        has_tag = tag_of(choice.prefix) != choice.prefix
+        return [_Request(group, []) for group in ([core.group_of(choice.prefix)] if has_tag else core.all_groups())]
+    requests: list[_Request] = []
+    filling: dict[GroupClient, tuple[list[str], int]] = {}
+    for name in choice.names:
+        group, size = core.group_of(name), len(name.encode()) + 1
+        names, room = filling.get(group, ([], 0))
+        if size > room or len(names) == CLAIM_NAMES_MAX:
+            names, room = [], CLAIM_BYTES_MAX
+            requests.append(_Request(group, names))
+        names.append(name)
+        filling[group] = (names, room - size)
+    return requests
+
+
+class Claiming(Recipe):
+    """The steps that acquire one of the candidates."""
+
+    _choice: Choice
+    _history: History
+
+    async def _obtain(self, limit: WaitLimit) -> None:
+        core, (names, prefix) = self._step_link.core, self._choice
+        if not (names or prefix or limit.only_tries):
+            raise InvalidArgument("there are no names to wait for: pass at least one")
+        if not core.ready:
+            await self._step_link.ready(limit.left_ms / 1000 or inf)
+        core.check_open()
+        # All names begin with the key's prefix if the lowest and the highest do.
+        for name in filter(None, (prefix, min(names, default=""), max(names, default=""))):
+            core.check_permission(Kind.CLAIM, name, None)
+        parallel = Parallel(self._step_link)
+        await parallel.acquire("claim", self._name, partial(self._claim, parallel, limit))
+
+    async def _claim(self, parallel: Parallel, limit: WaitLimit) -> None:
+        core = self._step_link.core
+        requests = _requests_for(core, self._choice)
+        core.rng.shuffle(requests)
+        finishing, self._history.finishing = self._history.finishing, None
+        if finishing is not None and core.rng.random() < SAME_GROUP_SHARE:
+            requests.sort(key=lambda request: request.group is not finishing)
+        promising: list[_Request] = []
+        skipped: list[_Request] = []
+        for request in requests:
+            (skipped if self._is_skipped(request.group) else promising).append(request)
+        try:
+            if limit.only_tries:
+                await self._try_each(parallel, promising + skipped, limit)
+                return
+            if len(requests) > 1:
+                with contextlib.suppress(LockTimeout, Unavailable, Throttled, QuotaExceeded):
+                    await self._try_each(parallel, promising, limit)
+                    return
+            await self._wait_in_all(parallel, requests, limit)
+        except Unavailable as error:
+            raise Unavailable(f"could not claim {self._name!r}; nothing is held: {core.trouble}") from error
+
+    async def _try_each(self, parallel: Parallel, requests: list[_Request], limit: WaitLimit) -> None:
+        """Try the groups one after another without queueing, and keep the first name that is granted.
+
+        Raise ``LockTimeout`` if every name is taken. If no name was granted and a group failed, raise that group's
+        error.
+        """
+        clock = self._step_link.core.clock
+        untried: deque[_Request | str] = deque(requests)
+        attempts: list[Attempt] = []
+        failure: BaseException | None = None
+        slow_at_ms = 0.0
+        try:
+            while not self._keep_one(attempts):
+                for attempt in [attempt for attempt in attempts if attempt.done()]:
+                    attempts.remove(attempt)
+                    attempt.hold.give_up()
+                    if not isinstance(attempt.error, LockTimeout):
+                        failure = failure or _failure_of(attempt)
+                    elif isinstance(attempt.hold, ClaimHold):
+                        self._skip(attempt.hold.group, EMPTY_MS)
+                        untried += attempt.hold.unsure
+                if attempts and clock() < slow_at_ms:
+                    await parallel.change(slow_at_ms - clock())
+                    continue
+                for attempt in attempts:
+                    self._skip(attempt.hold.group, SLOW_SKIPPED_MS)
+                if untried and (limit.only_tries or not limit.is_over):
+                    attempts.append(self._attempt(parallel, untried.popleft(), 0))
+                    slow_at_ms = clock() + min(SLOW_MS, limit.left_ms or SLOW_MS)
+                elif attempts and limit.only_tries:
+                    slow_at_ms = inf
+                else:
+                    raise failure or LockTimeout(self._name, 0)
+        finally:
+            self._give_back_others(attempts)
+
+    async def _wait_in_all(self, parallel: Parallel, requests: list[_Request], limit: WaitLimit) -> None:
+        attempts = [self._attempt(parallel, request, limit.left_ms) for request in requests]
+        try:
+            while not self._keep_one(attempts):
+                at = next((at for at, attempt in enumerate(attempts) if attempt.done()), None)
+                if at is None:
+                    await parallel.change()
+                    continue
+                error = _failure_of(attempts[at])
+                if isinstance(error, LockTimeout):
+                    if limit.seconds is not None:
+                        raise LockTimeout(self._name, limit.seconds)
+                elif limit.is_over or not _can_go_on(error, attempts):
+                    raise error
+                attempts[at].hold.give_up()
+                attempts[at] = self._attempt(parallel, requests[at], limit.left_ms)
+        finally:
+            self._give_back_others(attempts)
+
+    def _attempt(self, parallel: Parallel, request: _Request | str, wait_ms: int) -> Attempt:
+        return Attempt(parallel, self._hold_for(request, wait_ms), is_relied_on=self._is_relied_on)
+
+    def _hold_for(self, request: _Request | str, wait_ms: int) -> Hold:
+        if isinstance(request, str):
+            return self._new_hold(request, wait_ms)
+        options = replace(self._options or Options(), cursor="\n".join(request.names))
+        prefix = self._choice.prefix or _common_prefix(request.names)
+        return ClaimHold(self._step_link.core, request.group, prefix, self._ttl_ms, wait_ms, options)
+
+    def _keep_one(self, attempts: list[Attempt]) -> bool:
+        held = [attempt.hold for attempt in attempts if attempt.is_held]
+        for hold in held:
+            self._history.skipped.pop((self._choice.prefix, hold.group.number), None)
+        if held:
+            self._adopt(held[0])
+        return bool(held)
+
+    def _give_back_others(self, attempts: list[Attempt]) -> None:
+        for attempt in attempts:
+            if attempt.hold is not self._hold:
+                attempt.hold.give_up()
+
+    def _is_skipped(self, group: GroupClient) -> bool:
+        return self._history.skipped.get((self._choice.prefix, group.number), -inf) > self._step_link.core.clock()
+
+    def _skip(self, group: GroupClient, for_ms: float) -> None:
+        if len(self._history.skipped) >= REMEMBERED_MAX:
+            self._history.skipped.clear()
+        if self._choice.prefix:
+            self._history.skipped[self._choice.prefix, group.number] = self._step_link.core.clock() + for_ms
+
+
+def _common_prefix(names: list[str]) -> str:
+    lowest, highest = min(names), max(names)
+    return lowest[: next((at for at, letter in enumerate(lowest) if letter != highest[at]), len(lowest))]
+
+
+def _failure_of(attempt: Attempt) -> BaseException:
+    hold = attempt.hold
+    return attempt.error or LockLost(hold.name, hold.token, hold.reason, hold.text)
+
+
+def _can_go_on(error: BaseException, attempts: list[Attempt]) -> bool:
+    """Return whether to keep waiting after ``error``. A group that is down does not end the wait in other groups."""
+    if isinstance(error, Unavailable):
+        return any(attempt.hold.state is WAITING for attempt in attempts)
+    return isinstance(error, LockLost)
+
+
+def _unpacked(names: tuple[str, ...]) -> list[str]:
+    if not all(isinstance(name, str) for name in names):
+        raise InvalidName("each name must be a string and a separate argument: pass a list as *names")
+    return names_of(names)
+
+
+async def offer(link: StepLink, names: tuple[str, ...]) -> int:
+    """Offer the names, and return how many of them were not offered before."""
+    checked = _unpacked(names)
+    for name in checked:
+        if not 1 <= len(prefixes_of(name)) <= DEPTH_MAX:
+            raise InvalidName(f"an offered name must contain 1 to {DEPTH_MAX} separators ('/' or ':'), got {name!r}")
+    return sum(is_new for _, is_new, _ in await ask_each(link, Kind.MARK, checked, lease=int(MarkKind.OFFER)))
+
+
+async def withdraw(link: StepLink, names: tuple[str, ...]) -> int:
+    """Withdraw the offers of the names, and return how many of them had been offered."""
+    return sum(status == Status.OK for status, _, _ in await ask_each(link, Kind.WITHDRAW, _unpacked(names)))
