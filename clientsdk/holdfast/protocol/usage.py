@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from typing import Annotated, Final
 
-from msgspec import Meta, Struct
+from msgspec import Meta, Struct, field
 
-from .frames import Totals, decoder
+from .frames import DURATION_BUCKETS, Totals, decoder
 from .limits import CALLER_CHARS_MAX, TOKEN_MAX
 
 REPORT_EVERY_MS: Final = 5_000
@@ -23,11 +23,21 @@ ROUTER_REFUSALS: Final = ("rate", "in_flight", "administration", "overloaded", "
 GROUP_REFUSALS: Final = ("held", "waiters", "sessions", "waiters_per_lock", "ttl_ms", "metadata_bytes")
 COUNTED: Final = ("reads", "writes", "administration", *ROUTER_REFUSALS)
 """The meaning of each position in ``Counts``: first the admitted requests, then the rejected ones."""
+ROUTER_CAUSES: Final = (*ROUTER_REFUSALS, "unavailable", "outcome_unknown")
+"""All causes for which routers fail an operation. Only ``ROUTER_REFUSALS`` are also counted for each API key."""
+LIMIT_REFUSALS: Final = ("holders_per_lock", "locks_per_session", "leases_per_client")
+"""The limits of the service for which groups reject an acquire or a session."""
+FAILED_ACQUIRES: Final = ("busy", "cancelled", "refused", "lease_ended")
+"""The reasons, other than a timeout, for which an acquire that found its lock held ends without a grant."""
+FAILURES: Final = ("timeouts", *FAILED_ACQUIRES, *LIMIT_REFUSALS)
+"""The meaning of each position in ``Failures.counts``."""
 
 _Count = Annotated[int, Meta(ge=0, le=TOKEN_MAX)]
 _Text = Annotated[str, Meta(max_length=CALLER_CHARS_MAX)]
 Counts = Annotated[tuple[_Count, ...], Meta(min_length=len(COUNTED), max_length=len(COUNTED))]
 NO_COUNTS: Final = (0,) * len(COUNTED)
+CauseCounts = Annotated[tuple[_Count, ...], Meta(min_length=len(ROUTER_CAUSES), max_length=len(ROUTER_CAUSES))]
+NO_CAUSES: Final = (0,) * len(ROUTER_CAUSES)
 
 
 class KeyCounts(Struct, array_like=True, frozen=True, forbid_unknown_fields=True):
@@ -58,6 +68,21 @@ class RouterReport(Struct, array_like=True, frozen=True, forbid_unknown_fields=T
     tenants: list[TenantReport]
 
 
+class FullTenantReport(TenantReport, array_like=True, frozen=True, forbid_unknown_fields=True):
+    """A tenant's part of a report from level 5 on."""
+
+    refusals: CauseCounts = NO_CAUSES
+    """The rejections since the last report that ``keys`` does not include, in the order of ``ROUTER_CAUSES``."""
+
+
+class FullRouterReport(Struct, array_like=True, frozen=True, forbid_unknown_fields=True):
+    """A :class:`RouterReport` as the meta group decodes it from level 5 on."""
+
+    router: _Text
+    seq: _Count
+    tenants: list[FullTenantReport]
+
+
 WITH_KEYS: Final = 1
 """A flag in the lease column of a USAGE read in the meta group: fill in ``Reported.keys``."""
 
@@ -68,6 +93,17 @@ class Reported(Struct, array_like=True, frozen=True):
     counts: Counts
     rate: int
     keys: list[KeyCounts]
+    refusals: CauseCounts = NO_CAUSES
+    """The rejections that ``counts`` does not include."""
+
+
+class Failures(Struct, array_like=True, gc=False):
+    """A tenant's failures in one group since level 5. The counters are replicated and never decrease."""
+
+    counts: list[int] = field(default_factory=lambda: [0] * len(FAILURES))
+    waits: list[int] = field(default_factory=lambda: [0] * DURATION_BUCKETS)
+    """A histogram of the waits that ended without a grant, with the buckets of ``Totals.waits``."""
+    waited_ms: int = 0
 
 
 class GroupUsage(Struct, array_like=True, frozen=True):
@@ -76,6 +112,8 @@ class GroupUsage(Struct, array_like=True, frozen=True):
     totals: Totals
     used: tuple[int, int, int]
     """The current numbers of held locks, waiters and sessions."""
+    failures: Failures = field(default_factory=Failures)
 
 
 decode_router_report = decoder(RouterReport)
+decode_full_router_report = decoder(FullRouterReport)

@@ -1,6 +1,7 @@
 """A tenant's statistics in one group: usage totals for billing, recent holders, and a sample of contention.
 
-Totals and history are replicated from level 4 on. They never affect the result of an operation.
+Totals and history are replicated from level 4 on, and failures from level 5 on. They never affect the result of
+an operation.
 """
 
 from __future__ import annotations
@@ -10,7 +11,7 @@ from typing import Final
 
 from holdfast.protocol.frames import DURATION_BUCKETS, Reason, Status, Totals
 from holdfast.protocol.limits import CONTENTION_MAX, HISTORY_MAX
-from holdfast.protocol.usage import GROUP_REFUSALS
+from holdfast.protocol.usage import FAILURES, GROUP_REFUSALS, Failures
 
 EndedHold = tuple[str, int, int, int, str, int, int, int, int, str, bool]
 """A record of a hold that has ended: the lock name, followed by the fields of ``PastHold``. The record has the end time
@@ -30,6 +31,18 @@ Rejections caused by a quota share are not listed. They are counted where they o
 waiter instead of producing a response.
 """
 
+TIMEOUT: Final = FAILURES.index("timeouts")
+FOUND_BUSY: Final = FAILURES.index("busy")
+WAIT_CANCELLED: Final = FAILURES.index("cancelled")
+WAIT_REFUSED: Final = FAILURES.index("refused")
+LEASE_ENDED: Final = FAILURES.index("lease_ended")
+FAILED_BY_LIMIT: Final = {
+    int(Status.TOO_MANY_HOLDERS): FAILURES.index("holders_per_lock"),
+    int(Status.TOO_MANY_LOCKS): FAILURES.index("locks_per_session"),
+    int(Status.TOO_MANY_LEASES): FAILURES.index("leases_per_client"),
+}
+"""The index in ``Failures.counts`` for each rejection by a limit of the service."""
+
 _REASONS: Final = 9
 """The number of ``Reason`` values that level 4 defines."""
 _RELEASED: Final = int(Reason.RELEASED)
@@ -39,8 +52,8 @@ _LAST_BUCKET: Final = DURATION_BUCKETS - 1
 
 class Account:
     __slots__ = (
-        "contention", "ends", "grants", "held_ms", "history", "holding", "holds", "lock_ms", "refusals", "waited_ms",
-        "waits", "writes",
+        "contention", "ends", "failures", "grants", "held_ms", "history", "holding", "holds", "lock_ms", "refusals",
+        "waited_ms", "waits", "writes",
     )  # fmt: skip
 
     def __init__(self, holding: int = 0, clock: int = 0) -> None:
@@ -56,6 +69,8 @@ class Account:
         self.holds = [0] * DURATION_BUCKETS
         self.ends = [0] * _REASONS
         self.refusals = [0] * len(GROUP_REFUSALS)
+        self.failures: Failures | None = None
+        """The failures, or None until the first one. Below level 5 they are counted, but neither stored nor shown."""
         self.history: dict[int, deque[EndedHold]] = {}
         """The most recently ended holds. They are kept in four classes by how and when they ended (see
         ``HISTORY_MAX``)."""
@@ -66,6 +81,32 @@ class Account:
     def note_wait(self, waited_ms: int) -> None:
         self.waits[min(waited_ms.bit_length(), _LAST_BUCKET)] += 1
         self.waited_ms += waited_ms
+
+    def note_status(self, status: int) -> None:
+        """Count the result of an operation if it is a rejection by a limit."""
+        if status in REFUSED_BY_LIMIT:
+            self.refusals[REFUSED_BY_LIMIT[status]] += 1
+        elif status in FAILED_BY_LIMIT:
+            self.note_failure(FAILED_BY_LIMIT[status])
+
+    def note_failure(self, kind: int, waited_ms: int = TRIED) -> None:
+        """Count a failure, which is an index in ``FAILURES``. If the request has waited, also count its wait."""
+        failures = self.failures
+        if failures is None:
+            failures = self.failures = Failures()
+        failures.counts[kind] += 1
+        if waited_ms != TRIED:
+            failures.waits[min(waited_ms.bit_length(), _LAST_BUCKET)] += 1
+            failures.waited_ms += waited_ms
+
+    def copy_failures(self) -> Failures | None:
+        failures = self.failures
+        return None if failures is None else Failures(list(failures.counts), list(failures.waits), failures.waited_ms)
+
+    def restore_failures(self, failures: Failures) -> None:
+        if len(failures.counts) != len(FAILURES) or len(failures.waits) != DURATION_BUCKETS:
+            raise ValueError("the snapshot is corrupt: a tenant's failures have the wrong number of counters")
+        self.failures = failures
 
     def note_end(self, ended: EndedHold) -> None:
         held_ms = ended[6]

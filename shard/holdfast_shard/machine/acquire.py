@@ -32,7 +32,7 @@ from holdfast.protocol.limits import (
 )
 from holdfast.protocol.names import check_tree_name
 
-from .account import TRIED
+from .account import FOUND_BUSY, TRIED
 from .lock_table import LockTable
 from .responses import (
     ASK_AGAIN,
@@ -218,6 +218,7 @@ class Acquire:
 
     def _busy(self, lock: Lock) -> Answer:
         lock.tenant.account.note_contention(self._lock_table.clock, lock.slot, lock.name, TRIED)
+        lock.tenant.account.note_failure(FOUND_BUSY)
         return (BUSY, 0, 0, self._obstacle(lock))
 
     def _contend(

@@ -26,7 +26,6 @@ from holdfast.protocol.limits import (
 )
 
 from . import work
-from .account import REFUSED_BY_LIMIT
 from .acquire import Acquire
 from .claims import Claims
 from .expiry import Expiry
@@ -154,8 +153,8 @@ class Dispatcher:
                         answer = self._dispatch(kind, client, seq, slot, name, lease, token, ttl, wait, options)
                     answered[seq] = answer
                     applied += 1
-                    if answer[0] != OK and answer[0] in REFUSED_BY_LIMIT:
-                        client.tenant.account.refusals[REFUSED_BY_LIMIT[answer[0]]] += 1
+                    if answer[0] != OK:
+                        client.tenant.account.note_status(answer[0])
             statuses.append(answer[0])
             tokens.append(answer[1])
             deadlines.append(answer[2])

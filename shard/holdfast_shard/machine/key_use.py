@@ -13,11 +13,15 @@ from holdfast.protocol.limits import TOKEN_MAX
 from holdfast.protocol.tenants import Tenant
 from holdfast.protocol.usage import (
     ADDRESSES_MAX,
+    NO_CAUSES,
     NO_COUNTS,
     REPORT_EVERY_MS,
     REPORTERS_MAX,
     REVOKED_KEYS_MAX,
+    CauseCounts,
     Counts,
+    FullRouterReport,
+    FullTenantReport,
     KeyCounts,
     Reported,
     RouterReport,
@@ -37,6 +41,8 @@ class _Row(msgspec.Struct, array_like=True, frozen=True):
     keys: list[KeyCounts] = []
     rates: dict[str, tuple[int, int]] = {}
     """For each router, the operations per second and the group clock time at which that rate expires."""
+    refusals: CauseCounts = NO_CAUSES
+    """The rejections that are not counted for a key. Snapshots omit the field until there is one, from level 5 on."""
 
 
 _decode_reporters = decoder(dict[str, int])
@@ -52,7 +58,7 @@ class KeyUse:
         self.rates_until_ms = 0
         """The group clock time by which all reported rates have expired. Not replicated."""
 
-    def add(self, report: RouterReport, tenants: Mapping[int, Tenant], clock_ms: int) -> None:
+    def add(self, report: RouterReport | FullRouterReport, tenants: Mapping[int, Tenant], clock_ms: int) -> None:
         """Add a router's report. A duplicate report is ignored."""
         if report.seq <= self._reporters.get(report.router, 0):
             return
@@ -75,7 +81,8 @@ class KeyUse:
         rates = {each: rate for each, rate in row.rates.items() if rate[1] > clock_ms and each in self._reporters}
         self.rates_until_ms = clock_ms + RATE_VALID_MS
         rates[router] = (part.rate, self.rates_until_ms)
-        self._rows[part.tenant] = _Row(part.tenant, counts, valid + revoked, rates)
+        refusals = _sum(row.refusals, part.refusals) if isinstance(part, FullTenantReport) else row.refusals
+        self._rows[part.tenant] = _Row(part.tenant, counts, valid + revoked, rates, refusals)
 
     def remove(self, tenant: int) -> None:
         self._rows.pop(tenant, None)
@@ -83,11 +90,12 @@ class KeyUse:
     def of(self, tenant: int, clock_ms: int, *, with_keys: bool) -> Reported:
         row = self._rows.get(tenant) or _Row(tenant)
         rate = sum(rate for rate, until_ms in row.rates.values() if until_ms > clock_ms)
-        return Reported(row.counts, rate, row.keys if with_keys else [])
+        return Reported(row.counts, rate, row.keys if with_keys else [], row.refusals)
 
     def rows(self) -> list[object]:
         """Return the current state as snapshot rows."""
-        return [self._reporters.copy(), *self._rows.values()]
+        rows = (row if any(row.refusals) else msgspec.structs.astuple(row)[:-1] for row in self._rows.values())
+        return [self._reporters.copy(), *rows]
 
     @classmethod
     def restored(cls, chunks: Iterable[bytes]) -> KeyUse:

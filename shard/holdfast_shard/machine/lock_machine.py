@@ -26,7 +26,7 @@ from holdfast.protocol.limits import (
     OPERATIONS_PER_BATCH_MAX,
     SLOTS,
 )
-from holdfast.protocol.usage import GroupUsage
+from holdfast.protocol.usage import FAILED_ACQUIRES, FAILURES, GROUP_REFUSALS, Failures, GroupUsage
 
 from . import snapshot
 from .account import Account
@@ -225,6 +225,18 @@ class LockMachine(BaseMachine):
         tenant = self._lock_table.tenants.get(number)
         return (tenant.account if tenant and self.level >= COORDINATING else Account()).totals(self.clock_ms)
 
+    def failures_of(self, number: int) -> Failures:
+        """Return the tenant's cumulative failures in this group. All counts are 0 below level 5."""
+        tenant = self._lock_table.tenants.get(number)
+        failures = tenant.account.copy_failures() if tenant is not None and self.level >= HARDENED else None
+        return Failures() if failures is None else failures
+
+    def failure_counts(self, number: int) -> dict[str, int]:
+        """Return the tenant's timeouts and its rejections by quota, without the counts that are 0."""
+        counts = dict(zip(GROUP_REFUSALS, self.totals_of(number).refusals, strict=True))
+        counts.update(zip(FAILURES, self.failures_of(number).counts, strict=True))
+        return {name: count for name, count in counts.items() if count and name not in FAILED_ACQUIRES}
+
     def share_of(self, number: int) -> Amounts:
         """Return the tenant's quota share of held locks, waiters and sessions in this group."""
         tenant = self._lock_table.tenants.get(number) or Tenant(number)
@@ -251,7 +263,10 @@ class LockMachine(BaseMachine):
         batch = stamped.batch
         count = len(batch.kinds)
         if stamped.tenant == 0 and whole(stamped) and set(batch.kinds) == {Kind.USAGE} and self.level >= COORDINATING:
-            usage = [GroupUsage(self.totals_of(number), self.usage_of(number)) for number in batch.tokens]
+            usage = [
+                GroupUsage(self.totals_of(number), self.usage_of(number), self.failures_of(number))
+                for number in batch.tokens
+            ]
             return Answers(bytes(count), [0] * count, [0] * count, dict(enumerate(usage)))
         if not whole(stamped) or count > OPERATIONS_PER_BATCH_MAX or stamped.tenant <= 0:
             return all_answered(count, Status.INVALID)

@@ -20,7 +20,7 @@ from holdfast.protocol.levels import COORDINATING, DELEGATING, HARDENED, NEWEST,
 from holdfast.protocol.limits import HOLDERS_PER_LOCK_MAX, SETTLE_MS_MAX
 
 from . import work
-from .account import Account
+from .account import FOUND_BUSY, LEASE_ENDED, TIMEOUT, WAIT_CANCELLED, WAIT_REFUSED, Account
 from .client_table import CLIENT_BUCKETS, ClientTable, SnapshotObserver, bucket_of
 from .lease_table import CANCELLED, EXPIRED, REFUSED, RELEASED, REMEMBERED_MAX, TIMED_OUT, LeaseTable
 from .row_table import Observer, Table
@@ -98,6 +98,8 @@ class LockTable(LeaseTable):
             for tenant in self.tenants.values():
                 tenant.account = Account(tenant.account.holding, self.clock)
         if self.level == HARDENED:
+            for tenant in self.tenants.values():
+                tenant.account.failures = None
             for sessions in self.sessions.values():
                 for lease in sessions.values():
                     self.touch_lease(lease)
@@ -458,6 +460,18 @@ class LockTable(LeaseTable):
         lock.tenant.work += 1
         lease.detach(waiter)
 
+    def note_failed_wait(self, waiter: Waiter, reason: int) -> None:
+        """Count a wait that ends without a grant. Once its time is over, it is a timeout whatever removes it."""
+        if not waiter.patient and reason == TIMED_OUT:
+            kind = FOUND_BUSY
+        elif waiter.patient and waiter.until <= min(self.clock, waiter.lease.deadline):
+            kind = TIMEOUT
+        elif reason == REFUSED:
+            kind = WAIT_REFUSED
+        else:
+            kind = WAIT_CANCELLED if reason in (CANCELLED, RELEASED) else LEASE_ENDED
+        waiter.lock.tenant.account.note_failure(kind, self.clock - waiter.asked)
+
     def end_ticket(self, waiter: Waiter, reason: int) -> None:
         """Remove a waiter without granting it the lock, and notify its client.
 
@@ -466,6 +480,7 @@ class LockTable(LeaseTable):
         lease = waiter.lease
         self.end_if_due(lease)
         reason = lease.dead or reason
+        self.note_failed_wait(waiter, lease.revoked or reason)
         self.dequeue(waiter)
         if reason != RELEASED and not (lease.session and (lease.dead or lease.revoked)):
             lease.change += 1

@@ -31,7 +31,7 @@ from holdfast.protocol.levels import COORDINATING, HARDENED, NEWEST, REVOKING
 from holdfast.protocol.limits import CHANGE_BYTES_MAX
 from holdfast.protocol.messages import MetaRecord, NodeRecord, decode_meta
 from holdfast.protocol.tenants import OPERATOR, Quotas
-from holdfast.protocol.usage import TENANTS_PER_READ_MAX, WITH_KEYS, decode_router_report
+from holdfast.protocol.usage import TENANTS_PER_READ_MAX, WITH_KEYS, decode_full_router_report, decode_router_report
 
 from .audit import ALL
 from .base import BaseMachine, ReadBudget, all_answered, whole
@@ -171,7 +171,7 @@ class MetaMachine(BaseMachine):
 
     def _meter(self, encoded: bytes) -> int:
         try:
-            report = decode_router_report(encoded)
+            report = decode_full_router_report(encoded) if self.level >= HARDENED else decode_router_report(encoded)
         except UNREADABLE:
             return Status.INVALID
         self._key_use.add(report, self.tenancy.tenants, self.clock_ms)

@@ -184,6 +184,7 @@ class Release:
         lock = item.lock
         lock_table.touch(lock)
         if isinstance(item, Waiter):
+            lock_table.note_failed_wait(item, Reason.CANCELLED)
             lock_table.dequeue(item)
             if not item.lease.session:
                 lock_table.remove_lease(item.lease)

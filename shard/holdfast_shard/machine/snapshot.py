@@ -20,6 +20,7 @@ import msgspec
 
 from holdfast.protocol.frames import SDK_HELD, UNREADABLE, QuotaShare, Totals, decoder, encode
 from holdfast.protocol.levels import COORDINATING, HARDENED, NEWEST, REVOKING
+from holdfast.protocol.usage import Failures
 
 from .account import EndedHold
 from .base import LogPosition, NewerRelease
@@ -84,6 +85,8 @@ class TenantRow(Row):
     # From level 4 on:
     last_order: int = 0
     totals: Totals | None = None
+    # From level 5 on:
+    failures: Failures | None = None
 
 
 class UnfreedRow(Row):
@@ -405,6 +408,8 @@ def _tenant_rows(lock_table: LockTable) -> list[_Fields]:
         row: _Fields = (tenant.quota_share, tenant.last_token, tenant.last_client, tenant.seen)
         if lock_table.level >= COORDINATING:
             row = (*row, tenant.last_order, tenant.account.totals(lock_table.clock))
+        if lock_table.level >= HARDENED:
+            row = (*row, tenant.account.copy_failures())
         rows.append(row)
     return rows
 
@@ -661,6 +666,8 @@ class _Import:
         account = self._lock_table.tenant(row.quota_share.tenant).account
         if row.totals is not None:
             account.restore(row.totals, self._lock_table.clock)
+        if row.failures is not None:
+            account.restore_failures(row.failures)
         for ended in self._history.get(row.quota_share.tenant, ()):
             account.remember(ended)
 

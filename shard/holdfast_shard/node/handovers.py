@@ -31,3 +31,7 @@ class Handovers:
     def counts(self, tenants: Iterable[int]) -> dict[int, list[int]]:
         """Return the histogram bucket counts of each of ``tenants`` that has had a handover."""
         return {tenant: self.by_tenant[tenant].counts for tenant in tenants if tenant in self.by_tenant}
+
+    def sums_s(self, tenants: Iterable[int]) -> dict[int, float]:
+        """Return the total handover time of each of ``tenants`` that has had a handover."""
+        return {tenant: self.by_tenant[tenant].sum_s for tenant in tenants if tenant in self.by_tenant}

@@ -418,6 +418,8 @@ class Node:
             if tenants and isinstance(machine, LockMachine):
                 table[group]["usage"] = {tenant: machine.usage_of(tenant) for tenant in tenants}
                 table[group]["handovers"] = self.engine.services[group].handovers.counts(tenants)
+                table[group]["handover_s"] = self.engine.services[group].handovers.sums_s(tenants)
+                table[group]["failures"] = {tenant: machine.failure_counts(tenant) for tenant in tenants}
         return {
             "node": self.record.node,
             "address": self.address,

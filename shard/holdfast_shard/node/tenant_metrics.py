@@ -16,7 +16,7 @@ from typing import Final
 from opentelemetry.metrics import Observation
 
 from holdfast.protocol.frames import DURATION_BUCKETS, Reason, Totals
-from holdfast.protocol.usage import GROUP_REFUSALS
+from holdfast.protocol.usage import FAILED_ACQUIRES, FAILURES, GROUP_REFUSALS, LIMIT_REFUSALS, Failures
 from holdfast.servers.telemetry.histogram import Durations
 from holdfast.servers.telemetry.metrics import Instruments, Measured, Observed
 
@@ -42,6 +42,15 @@ class _Series:
         self.waits, self.holds, self.handovers = Durations(_BOUNDS_S), Durations(_BOUNDS_S), Durations()
         self.ends = [0] * len(Reason)
         self.refusals = [0] * len(GROUP_REFUSALS)
+        self.failures = [0] * len(FAILURES)
+
+    def failed(self, name: str) -> int:
+        return self.failures[FAILURES.index(name)]
+
+    def gain_failures(self, before: Failures, now: Failures) -> None:
+        self.waits.sum_s += (now.waited_ms - before.waited_ms) / 1000
+        _gain(self.waits.counts, before.waits, now.waits)
+        _gain(self.failures, before.counts, now.counts)
 
     def gain(self, before: Totals, now: Totals) -> None:
         self.writes += now.writes - before.writes
@@ -76,7 +85,7 @@ class _Group:
         self._series = series
         self._term: int | None = None
         """The term whose log entries are being counted, or None if this node is not the group's leader."""
-        self._counted: dict[int, Totals] = {}
+        self._counted: dict[int, tuple[Totals, Failures]] = {}
         self._handovers_counted: dict[int, tuple[list[int], float]] = {}
         self._index = 0
         self._on_term(machine.term)
@@ -86,8 +95,9 @@ class _Group:
         self.collect()
         self._term, self._counted = (term, self._totals()) if self._led_term() == term else (None, {})
 
-    def _totals(self) -> dict[int, Totals]:
-        return {number: self._machine.totals_of(number) for number in self._machine.tenant_numbers()}
+    def _totals(self) -> dict[int, tuple[Totals, Failures]]:
+        machine = self._machine
+        return {number: (machine.totals_of(number), machine.failures_of(number)) for number in machine.tenant_numbers()}
 
     def collect(self) -> None:
         machine = self._machine
@@ -96,12 +106,16 @@ class _Group:
             return
         self._index = machine.applied_index
         counted, self._counted = self._counted, self._totals()
-        nothing = machine.totals_of(0)
-        for number, totals in self._counted.items():
-            before = counted.get(number, nothing)
+        nothing = machine.totals_of(0), Failures()
+        for number, (totals, failures) in self._counted.items():
+            before, failed_before = counted.get(number, nothing)
             # Skip a deleted tenant, whose totals have been reset.
-            if totals != before and totals.writes >= before.writes:
+            if totals.writes < before.writes:
+                continue
+            if totals != before:
                 self._series(number).gain(before, totals)
+            if failures != failed_before:
+                self._series(number).gain_failures(failed_before, failures)
         self._collect_handovers()
 
     def _collect_handovers(self) -> None:
@@ -184,7 +198,9 @@ class TenantMetrics:
         counter("lock_seconds", lambda each: [(each.lock_ms / 1000, {})], "Total time for which locks were held")
         counter("holds_ended", _ends, "Holds that have ended, by reason")
         counter("quota_refusals", _refusals, "Operations that groups rejected, by exceeded quota")
-        histogram("wait", lambda each: each.waits, "Time that acquires waited before they were granted")
+        counter("timeouts", lambda each: [(each.failed("timeouts"), {})], "Acquires whose wait timed out")
+        counter("acquires_failed", _failed, "Other acquires that found the lock held and were not granted, by reason")
+        histogram("wait", lambda each: each.waits, "Time that acquires waited, whether or not they were granted")
         histogram("hold", lambda each: each.holds, "Time for which each lock was held")
         histogram("handover", lambda each: each.handovers, "Time from receiving a release to sending the next grant")
 
@@ -196,4 +212,9 @@ def _ends(series: _Series) -> Iterator[tuple[float, dict[str, str]]]:
 
 
 def _refusals(series: _Series) -> Iterator[tuple[float, dict[str, str]]]:
-    return ((count, {"quota": quota}) for quota, count in zip(GROUP_REFUSALS, series.refusals, strict=True))
+    yield from ((count, {"quota": quota}) for quota, count in zip(GROUP_REFUSALS, series.refusals, strict=True))
+    yield from ((series.failed(limit), {"quota": limit}) for limit in LIMIT_REFUSALS)
+
+
+def _failed(series: _Series) -> Iterator[tuple[float, dict[str, str]]]:
+    return ((series.failed(reason), {"reason": reason}) for reason in FAILED_ACQUIRES)

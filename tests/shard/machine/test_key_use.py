@@ -7,13 +7,15 @@ import pytest
 
 from holdfast.protocol.changes import Action, Change, DeleteTenant, SuspendTenant
 from holdfast.protocol.frames import Kind, Options, Status, decode_answer_list, encode
-from holdfast.protocol.levels import COORDINATING, DELEGATING
+from holdfast.protocol.levels import COORDINATING, DELEGATING, HARDENED
 from holdfast.protocol.usage import (
     ADDRESSES_MAX,
     NO_COUNTS,
     REPORTERS_MAX,
     REVOKED_KEYS_MAX,
+    ROUTER_CAUSES,
     WITH_KEYS,
+    FullTenantReport,
     KeyCounts,
     Reported,
     RouterReport,
@@ -120,3 +122,13 @@ def test_report_is_rejected_if_malformed_or_below_level_4() -> None:
     for counts, addresses in (((1,), {"a": 1}), ((-1, *NO_COUNTS[1:]), {"a": 1}), (ONE_READ, {})):
         report = RouterReport("a", 1, [TenantReport(1, 0, [KeyCounts(KEY, counts, addresses)])])
         assert Meta().write(Kind.METER, report) == Status.INVALID
+
+
+def test_refusals_without_a_key_are_stored_from_level_5_on_and_survive_a_snapshot() -> None:
+    refusals = (1,) * len(ROUTER_CAUSES)
+    report = RouterReport("a", 1, [FullTenantReport(1, 0, [], refusals)])
+    assert Meta().write(Kind.METER, report) == Status.INVALID
+    meta, restored = Meta(HARDENED), Meta(HARDENED)
+    assert [meta.write(Kind.METER, report), meta.report(2)] == [Status.OK] * 2
+    restored.machine.restore(meta.machine.export())
+    assert restored.read().refusals == refusals
