@@ -26,11 +26,12 @@ from rich.console import Console
 import holdfast
 import holdfast.admin
 from holdfast.cluster import LocalCluster, Shape
+from holdfast.locust import _grpc as grpc_client
+from holdfast.locust import _sdk as sdk_client
+from holdfast.locust._http import HttpClient
+from holdfast.locust._results import LockClient, RequestFailed
 from holdfast.protocol.names import slot_of
 from holdfast_shard.formation import read_formation
-from loadtests.harness.clients import grpc_client, sdk_client
-from loadtests.harness.clients.base import LockClient, RequestFailed
-from loadtests.harness.clients.http_client import HttpClient
 from loadtests.harness.local_agent import local_agent
 from loadtests.harness.servers import PeerFailed
 from loadtests.harness.tables import numbers, table_of

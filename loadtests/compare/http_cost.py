@@ -35,9 +35,9 @@ from starlette.routing import Route
 
 import holdfast
 from holdfast.cluster import ClusterError, LocalCluster
+from holdfast.locust._http import HttpClient
+from holdfast.locust._results import TTL_MS, TTL_S
 from holdfast_router.http.connection import IDLE_S
-from loadtests.harness.clients.base import TTL_MS, TTL_S
-from loadtests.harness.clients.http_client import HttpClient
 from loadtests.harness.cpu import CpuMeter
 from loadtests.harness.cycles import CycleLog, SdkLocks, TaskClient, lock_names, run_cycles
 from loadtests.harness.spread import Spread

@@ -68,7 +68,7 @@ class CpuMonitor:
         self._seen[process] = now_s, cpu_s
 
     def _name(self, process: psutil.Process) -> str:
-        if "loadtests.locust.host" in process.cmdline():
+        if "holdfast.locust._host" in process.cmdline():
             name = "clients"
         else:
             name = "locust" if process.pid == self._locust.pid else "locust worker"

@@ -6,57 +6,50 @@ User classes are named after the interface and the scenario, such as ``SdkUncont
 
 from __future__ import annotations
 
+import logging
 import time
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 import gevent
 import msgspec
-from locust import User, events
+from locust import events
 from locust.argument_parser import LocustArgumentParser
 from locust.env import Environment
 from locust.runners import MasterRunner, WorkerRunner
 
-from loadtests.harness.clients.base import Outcome
+from holdfast._transport.url import key_of_environment
+from holdfast.errors import InvalidArgument
+from holdfast.locust import Outcome, RequestFailed
+from holdfast.protocol.typed import variable
 from loadtests.locust import scenarios
-from loadtests.locust.catalogue import SCENARIOS, user_class
+from loadtests.locust.catalogue import INTERFACES, SCENARIOS, user_class
 from loadtests.locust.figures import Figures
-from loadtests.locust.hosted_users import GrpcUser, SdkUser
-from loadtests.locust.http_users import HttpUser
 from loadtests.locust.plans import Turn
 from loadtests.locust.shapes import SHAPES, PlannedShape
-from loadtests.locust.tenants import Administration, CreatedTenant
+from loadtests.locust.tenants import Administration
 from loadtests.locust.timeline import Row, Timeline, period_of
 
-INTERFACES: dict[str, type[User]] = {"sdk": SdkUser, "grpc": GrpcUser, "http": HttpUser}
 REPORT = "holdfast"
 """The key under which workers send their rows to the master."""
 
-for _interface, _user in INTERFACES.items():
+for _interface in INTERFACES:
     for _scenario in (getattr(scenarios, each) for several in SCENARIOS.values() for each in several):
         _name = user_class(_interface, _scenario.__name__)
-        globals()[_name] = type(_name, (_scenario, _user), {"abstract": False, "__doc__": _scenario.__doc__})
+        globals()[_name] = type(_name, (_scenario,), {"through": _interface, "__doc__": _scenario.__doc__})
+del _scenario  # Locust would run it as another user class.
 
 
 @events.init_command_line_parser.add_listener
 def _options(parser: LocustArgumentParser) -> None:
     add: Any = parser.add_argument
-    add("--url", env_var="HOLDFAST_URL", default="", help="service URL for SDK users: holdfast://HOST:PORT")
-    add("--grpc", env_var="HOLDFAST_GRPC", default="", help="service address for gRPC users: HOST:PORT")
-    add(
-        "--api-key",
-        env_var="HOLDFAST_API_KEY",
-        default="",
-        is_secret=True,
-        help="API key for all users, unless --tenants is given",
-    )
-    add(
-        "--operator-key",
-        env_var="HOLDFAST_OPERATOR_KEY",
-        default="",
-        is_secret=True,
-        help="operator key for creating the tenants of --tenants",
-    )
+    # Locust's page shows the values of options, even of secret ones, and needs no sign-in.
+    hidden = partial(add, default="", include_in_web_ui=False)
+    hidden("--url", env_var="HOLDFAST_URL", help="service URL for SDK users: holdfast[s]://HOST:PORT")
+    hidden("--grpc", env_var="HOLDFAST_GRPC", help="service address for gRPC users: [grpc[s]://]HOST:PORT")
+    hidden("--api-key", help="deprecated, because other programs can read a command line: set HOLDFAST_API_KEY")
+    hidden("--operator-key", help="deprecated for the same reason: set HOLDFAST_OPERATOR_KEY")
     add("--tenants", type=int, default=0, help="number of temporary tenants to create and spread the users over")
     add("--plan", default="unlimited", help="plan of the temporary tenants: free, standard or unlimited")
     add(
@@ -72,7 +65,7 @@ def _options(parser: LocustArgumentParser) -> None:
         default="",
         help="shape of the load over time; -u sets its peak users and -t its duration",
     )
-    add("--figures", default="", help="save the per-second results in this JSON file")
+    hidden("--figures", help="save the per-second results in this JSON file")
     add("--scenario", default="", help="name of the run in the results file")
 
 
@@ -84,9 +77,9 @@ class Recording:
         options: Any = environment.parsed_options
         self._timeline = Timeline(period_of(options.run_time or 0))
         self._users: list[Turn] = []
-        self._made: list[CreatedTenant] = []
+        self._began_s = time.time()
         self._ended_s = 0.0
-        self._administration = Administration(environment.host or "", options.operator_key)
+        self._administration = Administration(options.operator_key or variable("HOLDFAST_OPERATOR_KEY"))
         # Locust sends all options to the workers, which do not need the operator key.
         options.operator_key = ""
         hooks = environment.events
@@ -102,8 +95,8 @@ class Recording:
         hooks.quitting.add_listener(self._end)
         gevent.spawn(self._count_users)
 
-    def _note(self, response_time: float, context: dict[str, Any], **_: Any) -> None:
-        self._timeline.note(time.time(), context["verb"], context["judged"], context["outcome"], response_time)
+    def _note(self, response_time: float | None, context: dict[str, Any], **_: Any) -> None:
+        self._timeline.note(time.time(), context["verb"], context["judged"], context["outcome"], response_time or 0.0)
 
     def _note_error(self, **_: Any) -> None:
         self._timeline.note(time.time(), "scenario", True, Outcome.FAILED, 0.0)
@@ -117,10 +110,23 @@ class Recording:
     def _begin(self, **_: Any) -> None:
         # Set the keys before any user starts. Locust sends the options to the workers with the start command.
         options: Any = self._environment.parsed_options
-        options.api_keys = [options.api_key]
-        if options.tenants:
-            self._made = self._made or self._administration.make(options.tenants, options.plan, options.tenant_rate)
-            options.api_keys = [made.api_key for made in self._made]
+        options.api_keys = []
+        try:
+            if options.tenants:
+                host = self._environment.host or ""
+                self._administration.make(host, options.tenants, options.plan, options.tenant_rate)
+                options.api_keys = [made.api_key for made in self._administration.made[: options.tenants]]
+            else:
+                options.api_keys = [options.api_key or key_of_environment()]
+        except (RequestFailed, InvalidArgument) as error:
+            self._fail("the run has no tenants", error)
+            runner: Any = self._environment.runner
+            gevent.spawn(runner.quit if options.headless else runner.stop)
+
+    def _fail(self, what: str, error: Exception) -> None:
+        logging.getLogger(__name__).error("%s: %s", what, error)
+        self._timeline.note(time.time(), "tenants", True, Outcome.FAILED, 0.0)
+        self._environment.process_exit_code = 1
 
     def _count_users(self) -> None:
         runner = self._environment.runner
@@ -135,23 +141,22 @@ class Recording:
 
     def _end(self, **_: Any) -> None:
         options: Any = self._environment.parsed_options
+        try:
+            self._administration.remove()
+        except RequestFailed as error:
+            self._fail("the tenants of the run were not deleted", error)
         if options.figures:
             path = Path(options.figures)
             path.parent.mkdir(parents=True, exist_ok=True)
             path.write_bytes(msgspec.json.encode(self._figures(options)))
-        self._administration.remove(self._made)
-        self._made = []
 
     def _figures(self, options: Any) -> Figures:
         shape = self._environment.shape_class
-        turns = shape.turns if isinstance(shape, PlannedShape) else [Turn(self._users[0].at_s, options.num_users)]
-        through = ", ".join(interface for interface, user in INTERFACES.items() if _any_of(self._environment, user))
+        turns = shape.turns if isinstance(shape, PlannedShape) else [Turn(self._began_s, options.num_users)]
+        used = {getattr(user, "through", "") for user in self._environment.user_classes}
+        through = ", ".join(interface for interface in INTERFACES if interface in used)
         rows, period_s = self._timeline.rows(), self._timeline.period_s
         return Figures(options.scenario, through, options.shape, rows, turns, self._users, self._ended_s, period_s)
-
-
-def _any_of(environment: Environment, kind: type[User]) -> bool:
-    return any(issubclass(user, kind) for user in environment.user_classes)
 
 
 @events.init.add_listener

@@ -6,7 +6,7 @@ from collections import defaultdict
 from pathlib import Path
 from typing import Any
 
-from loadtests.harness.clients.base import Outcome
+from holdfast.locust import Outcome
 
 from .figures import Figures
 from .timeline import Cell, together

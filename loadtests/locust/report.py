@@ -7,7 +7,7 @@ from pathlib import Path
 
 import msgspec
 
-from loadtests.harness.clients.base import Outcome
+from holdfast.locust import Outcome
 
 from . import plots, verdict
 from .figures import Figures

@@ -37,14 +37,14 @@ LOG_TAIL_LINES = 15
 
 
 class LoadFailed(Exception):
-    """Locust exited without results or did not exit in time. Its log shows the reason."""
+    """Locust exited abnormally or did not exit in time. Its log shows the reason."""
 
 
 def run(options: argparse.Namespace, out: Path) -> report.Report:
     """Run the test and write its report. Raises :class:`LoadFailed`, or ``ClusterError`` if the cluster does not
     start."""
     out.mkdir(parents=True, exist_ok=True)
-    with LocalCluster() as cluster, (out / "locust.log").open("wb") as log:
+    with LocalCluster(tls=options.tls) as cluster, (out / "locust.log").open("wb") as log:
         load = subprocess.Popen(
             _command(options, out),
             cwd=ROOT,
@@ -65,7 +65,10 @@ def run(options: argparse.Namespace, out: Path) -> report.Report:
     if not (out / report.FIGURES).exists():
         raise LoadFailed(f"Locust exited with code {load.returncode} and wrote no results{_tail(out)}")
     _complete(out / report.FIGURES, watch)
-    return report.make(out, Bounds(options.p99_ms, options.refused))
+    made = report.make(out, Bounds(options.p99_ms, options.refused))
+    if load.returncode and not made.failed:
+        raise LoadFailed(f"Locust exited with code {load.returncode}{_tail(out)}")
+    return made
 
 
 def _await_end(pid: int, timeout_s: float, out: Path) -> None:
@@ -138,6 +141,7 @@ def parse_options(words: list[str] | None = None) -> argparse.Namespace:
         default=0,
         help="operations per second allowed for each tenant; 0 uses the plan's limit",
     )
+    add("--tls", action="store_true", help="use TLS on every connection of the cluster")
     add("--p99-ms", type=float, default=Bounds().p99_ms, help="highest acceptable p99 latency in milliseconds")
     add("--refused", type=float, default=Bounds().refused, help="highest acceptable fraction of rejected requests")
     add("--out", type=Path, default=None, help="directory for the report (default: a new one in load-reports/)")

@@ -7,7 +7,7 @@ import random
 import time
 from typing import ClassVar, Final
 
-from loadtests.harness.clients.base import Grant, Outcome, RequestFailed
+from holdfast.locust import Grant, Outcome, RequestFailed
 
 from .user import TenantUser
 from .zipf import Zipf
@@ -42,7 +42,7 @@ class HotLocks(TenantUser):
     """A user who queues with all other users for the same eight locks. Acquire latency includes the wait."""
 
     def step(self) -> None:
-        grant = self.acquire(f"load/hot/{random.randrange(HOT_NAMES)}", wait_s=HOT_WAIT_S)
+        grant = self.acquire(f"load/hot/{random.randrange(HOT_NAMES)}", wait=HOT_WAIT_S)
         time.sleep(HOLD_S)
         self.release(grant)
 
@@ -51,7 +51,7 @@ class ZipfNames(TenantUser):
     """A user who queues for one of 10,000 locks, a few of which are very popular."""
 
     def step(self) -> None:
-        grant = self.acquire(f"load/zipf/{ZIPF.draw(RNG)}", wait_s=HOT_WAIT_S)
+        grant = self.acquire(f"load/zipf/{ZIPF.draw(RNG)}", wait=HOT_WAIT_S)
         time.sleep(HOLD_S)
         self.release(grant)
 
@@ -61,7 +61,7 @@ class Semaphores(TenantUser):
 
     def step(self) -> None:
         name, permits = f"load/semaphore/{random.randrange(SEMAPHORES)}", random.randint(1, PERMITS_MAX)
-        grant = self.acquire(name, wait_s=HOT_WAIT_S, permits=permits, capacity=CAPACITY)
+        grant = self.acquire(name, wait=HOT_WAIT_S, permits=permits, capacity=CAPACITY)
         time.sleep(HOLD_S)
         self.release(grant)
 
@@ -76,7 +76,7 @@ class Sessions(TenantUser):
             for number in range(SESSION_LOCKS):
                 grants.append(self.acquire(f"{self.own}/{number}", session=session))
         finally:
-            self.end_session(session, grants)
+            self.end_session_of(session, grants)
 
 
 class JobScheduler(TenantUser):
@@ -120,8 +120,8 @@ class Flood(Uncontended):
     label: ClassVar[str] = "flood"
     pace: ClassVar[float] = 0.0
 
-    def pause(self, error: RequestFailed) -> None:
-        time.sleep(0)
+    def backoff(self, error: RequestFailed) -> float:
+        return 0.0
 
 
 class Keepalive(TenantUser):

@@ -2,47 +2,67 @@
 
 from __future__ import annotations
 
-import json
 import secrets
-import urllib.request
-from dataclasses import dataclass
-from typing import Any
+from dataclasses import dataclass, field
+from typing import Any, Final
 
-TIMEOUT_S = 15.0
+from holdfast.errors import InvalidArgument
+from holdfast.locust import RequestFailed
+from holdfast.locust._link import shared_link
+from holdfast.locust._messages import OPEN
+from holdfast.locust._target import address_of
+
+CALLER: Final = -1
+"""The number of the administration's client in the host process. The users' numbers are positive."""
 
 
 @dataclass(frozen=True, slots=True)
 class CreatedTenant:
     tenant: str
-    api_key: str
+    api_key: str = field(repr=False)
 
 
 class Administration:
-    """A client for the admin API at the HTTP address ``host``. Its methods raise ``urllib.error.HTTPError``."""
+    """A client for the admin API, with the same TLS settings as the users. Its methods raise :class:`RequestFailed`."""
 
-    def __init__(self, host: str, operator_key: str) -> None:
-        self._url = f"{host.rstrip('/')}/v1/admin"
+    def __init__(self, operator_key: str) -> None:
         self._key = operator_key
+        self._is_open = False
+        self.made: list[CreatedTenant] = []
 
-    def make(self, count: int, plan: str, rate: int) -> list[CreatedTenant]:
-        """Create tenants. ``rate`` sets both the rate limit and the burst of each, and 0 keeps those of the plan."""
+    def make(self, host: str, count: int, plan: str, rate: int) -> None:
+        """Create tenants until there are ``count``. ``rate`` sets both the rate limit and the burst of each, and 0
+        keeps those of the plan."""
+        self._connect(host)
         run = secrets.token_hex(4)
         quotas = {"rate": rate, "burst": rate} if rate else {}
-        made = []
-        for number in range(1, count + 1):
+        for number in range(len(self.made) + 1, count + 1):
             tenant = f"load-{run}-{number}"
             result = self._post({"type": "tenant.create", "id": tenant, "plan": plan, "quotas": quotas})
-            made.append(CreatedTenant(tenant, result["api_key"]))
-        return made
+            self.made.append(CreatedTenant(tenant, result["api_key"]))
 
-    def remove(self, made: list[CreatedTenant]) -> None:
-        for one in made:
-            self._post({"type": "tenant.suspend", "tenant": one.tenant})
-            self._post({"type": "tenant.delete", "tenant": one.tenant})
+    def remove(self) -> None:
+        """Delete the tenants that were created."""
+        while self.made:
+            self._post({"type": "tenant.suspend", "tenant": self.made[-1].tenant})
+            self._post({"type": "tenant.delete", "tenant": self.made.pop().tenant})
 
-    def _post(self, request: dict[str, Any]) -> dict[str, Any]:
-        head = {"Authorization": f"Bearer {self._key}", "Content-Type": "application/json"}
-        message = urllib.request.Request(self._url, json.dumps(request).encode(), head)
-        with urllib.request.urlopen(message, timeout=TIMEOUT_S) as response:
-            result: dict[str, Any] = json.load(response)["result"]
-            return result
+    def _connect(self, host: str) -> None:
+        if not self._key:
+            raise RequestFailed("invalid-argument", "--tenants requires HOLDFAST_OPERATOR_KEY")
+        if not self._is_open:
+            try:
+                _call(OPEN, through="http", address=address_of("http", host), api_key=self._key)
+            except InvalidArgument as error:
+                raise RequestFailed("invalid-argument", str(error)) from None
+            self._is_open = True
+
+    def _post(self, request: dict[str, Any]) -> Any:
+        return _call("post", path="/v1/admin", fields=request)["result"]
+
+
+def _call(verb: str, **arguments: Any) -> Any:
+    result = shared_link().request(CALLER, verb, arguments)
+    if result.code:
+        raise RequestFailed(result.code, result.text)
+    return result.value

@@ -8,7 +8,7 @@ from collections.abc import Iterable
 
 import msgspec
 
-from loadtests.harness.clients.base import Outcome
+from holdfast.locust import Outcome
 
 GROWTH = 1.02
 """The ratio between neighbouring latency buckets, which bounds the error of a quantile."""

@@ -1,34 +1,34 @@
-"""The base class of the Locust users for all interfaces."""
+"""The base class of all scenarios."""
 
 from __future__ import annotations
 
 import itertools
 import secrets
 from collections import defaultdict
-from collections.abc import Callable
 from typing import Any, ClassVar
 
 from locust import constant_pacing
-from locust.env import Environment
+from locust.exception import StopUser
 
-from loadtests.harness.clients.base import Outcome, RequestFailed
+from holdfast.locust import HoldfastUser, Outcome, RequestFailed
+from holdfast.locust._target import address_of, grpc_url, without_credentials
 
 from .grant_checker import GrantChecker
-from .operations import Operations
+from .operations import CheckedOperations
 
 
 class GuaranteeViolated(Exception):
     """The service violated one of its guarantees."""
 
 
-class TenantUser(Operations):
-    """A mixin for a Locust user that belongs to one tenant.
+class TenantUser(CheckedOperations, HoldfastUser):
+    """A user that belongs to one of the test's tenants.
 
     A scenario implements ``step``, which runs repeatedly and at most ``--rate`` times per second. ``prepare`` runs once
     before the first step.
     """
 
-    environment: Environment
+    abstract = True
     label: ClassVar[str] = ""
     """A prefix for this user's operation names. Users with a label are excluded from the verdict."""
     tenant: ClassVar[int | None] = None
@@ -44,12 +44,16 @@ class TenantUser(Operations):
         """Locust's command-line options, plus the tenants' API keys."""
         return self.environment.parsed_options
 
-    def connect(self) -> None:
-        """Connect to the service. Raises :class:`RequestFailed`."""
-        raise NotImplementedError
+    def address(self) -> str:
+        host = self.host or ""
+        url = without_credentials({"sdk": self.options.url, "grpc": self.options.grpc}.get(self.through, ""))
+        return address_of(self.through, grpc_url(url, host) if url and self.through == "grpc" else url, host)
 
-    def disconnect(self) -> None:
-        raise NotImplementedError
+    def api_key(self) -> str | None:
+        return self._key or None
+
+    def context(self) -> dict[str, Any]:
+        return {"judged": not self.label}
 
     def prepare(self) -> None:
         """Prepare the scenario. The default does nothing."""
@@ -59,58 +63,37 @@ class TenantUser(Operations):
 
     def on_start(self) -> None:
         keys = self.options.api_keys
+        if not keys:
+            raise StopUser  # The tenants could not be created.
         number = next(TenantUser._numbers) if self.tenant is None else self.tenant
-        self.api_key: str = keys[number % len(keys)]
-        self.checker = TenantUser._checkers[self.api_key]
+        self._key: str = keys[number % len(keys)]
+        self.checker = TenantUser._checkers[self._key]
         self.own = f"load/{secrets.token_hex(6)}"
         """The prefix of the lock names that only this user uses."""
-        self._until_done(self.connect)
-        self._until_done(self.prepare)
+        self._is_prepared = False
 
-    def on_stop(self) -> None:
-        self.disconnect()
-
-    def wait_time(self) -> float:
-        own: Any = self  # After mixing, self is also a Locust User.
-        wait_s: float = constant_pacing(1 / (self.pace * self.options.rate))(own) if self.pace else 0.0
+    def wait_time(self) -> float:  # type: ignore[override]  # Locust declares it as an attribute
+        wait_s: float = constant_pacing(1 / (self.pace * self.options.rate))(self) if self.pace else 0.0
         return wait_s
 
     def perform(self) -> None:
-        try:
-            self.step()
-        except RequestFailed as error:
-            self.pause(error)
+        if not self._is_prepared:
+            self.prepare()
+            self._is_prepared = True
+        self.step()
 
-    def _until_done(self, what: Callable[[], None]) -> None:
-        while True:
-            try:
-                what()
-            except RequestFailed as error:
-                self.pause(error)
-            else:
-                return
+    tasks = [perform]  # noqa: RUF012 - Locust declares it as a list
 
-    def count_one(self, kind: str, verb: str, took_ms: float, error: RequestFailed | None) -> None:
-        """Report one operation to Locust. Rejections and busy locks get their own rows, and are not failures."""
-        self.environment.events.request.fire(
-            request_type=kind,
-            response_time=took_ms,
-            response_length=0,
-            **self.row(verb, error),
-        )
-
-    def row(self, verb: str, error: RequestFailed | None) -> dict[str, Any]:
-        """Return the arguments for Locust's request event that describe the outcome of an operation."""
-        outcome = error.outcome if error else Outcome.DONE
-        verb = f"{self.label} {verb}".strip()
-        ordinary = outcome in (Outcome.DONE, Outcome.FAILED)
-        return {
-            "name": verb if ordinary else f"{verb} ({outcome})",
-            "exception": error if outcome is Outcome.FAILED else None,
-            "context": {"verb": verb, "outcome": str(outcome), "judged": not self.label},
-        }
+    def _report(self, verb: str, took_ms: float | None, error: RequestFailed | None) -> None:
+        super()._report(f"{self.label} {verb}".strip(), took_ms, error)
 
     def report_violation(self, fault: str) -> None:
-        row = {**self.row("promise", None), "exception": GuaranteeViolated(fault)}
-        row["context"]["outcome"] = str(Outcome.FAILED)
-        self.environment.events.request.fire(request_type="CHECK", response_time=0.0, response_length=0, **row)
+        verb = f"{self.label} promise".strip()
+        self.environment.events.request.fire(
+            request_type="CHECK",
+            name=verb,
+            response_time=0.0,
+            response_length=0,
+            exception=GuaranteeViolated(fault),
+            context={**self.context(), "verb": verb, "outcome": str(Outcome.FAILED)},
+        )

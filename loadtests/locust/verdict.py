@@ -8,7 +8,7 @@ from typing import Final
 
 import msgspec
 
-from loadtests.harness.clients.base import Outcome
+from holdfast.locust import Outcome
 
 from .cpu_monitor import OTHERS
 from .figures import Figures

@@ -23,9 +23,9 @@ import uvloop
 import holdfast
 import holdfast.admin
 from holdfast.cluster import LocalCluster, Shape
+from holdfast.locust._http import HttpClient
 from holdfast.v1.locks_pb2 import WatchRequest
 from holdfast.v1.locks_pb2_grpc import LockServiceStub
-from loadtests.harness.clients.http_client import HttpClient
 from loadtests.harness.cpu import CpuMeter, cpu_s
 from loadtests.harness.local_agent import local_agent
 

@@ -7,7 +7,7 @@ import random
 import secrets
 import time
 
-from loadtests.harness.clients.base import LockClient, RequestFailed
+from holdfast.locust._results import LockClient, RequestFailed
 
 from .frame_line import JITTER, Tally
 

@@ -32,9 +32,10 @@ import uvloop
 
 import holdfast.admin
 from holdfast.cluster import LocalCluster
-from loadtests.harness.clients import grpc_client, sdk_client
-from loadtests.harness.clients.base import LockClient
-from loadtests.harness.clients.http_client import HttpClient
+from holdfast.locust import _grpc as grpc_client
+from holdfast.locust import _sdk as sdk_client
+from holdfast.locust._http import HttpClient
+from holdfast.locust._results import LockClient
 
 from .client_line import ClientLine
 from .frame_line import FrameLine, Tally

@@ -15,7 +15,7 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from loadtests.harness.clients.base import Outcome
+from holdfast.locust import Outcome
 from loadtests.locust.figures import Figures
 from loadtests.locust.run import LOCUSTFILE, ROOT
 from loadtests.locust.verdict import verbs_of
@@ -83,9 +83,8 @@ def test_violations_and_malformed_responses_count_as_failures_but_rejections_do_
     acquires, promises = verbs["acquire"], verbs["promise"]
     assert acquires.of(Outcome.TOO_MUCH)
     assert acquires.done
-    assert not acquires.of(Outcome.FAILED)
+    assert acquires.of(Outcome.FAILED), "a malformed response must count as a failure"
     assert promises.of(Outcome.FAILED) == promises.asked
-    assert verbs["scenario"].of(Outcome.FAILED), "a user's exception must count as a failure"
     # The second message appears if the preceding release was rejected.
     broken = (
         f"the token did not increase: 'load/hot/0' has {TOKEN} after {TOKEN}",

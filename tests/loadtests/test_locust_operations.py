@@ -10,16 +10,19 @@ from google.protobuf.any_pb2 import Any as Packed
 from google.rpc import error_details_pb2, status_pb2
 
 from holdfast.errors import LockTimeout, OutcomeUnknown, Overloaded, QuotaExceeded, Throttled
-from loadtests.harness.clients import grpc_client, sdk_client
-from loadtests.harness.clients.base import Grant, Outcome, RequestFailed
+from holdfast.locust import Grant, Outcome, RequestFailed
+from holdfast.locust import _grpc as grpc_client
+from holdfast.locust import _sdk as sdk_client
 from loadtests.locust.grant_checker import GrantChecker
-from loadtests.locust.operations import Operations
+from loadtests.locust.operations import CheckedOperations
 
 GRANT = Grant("a", 7, "hf1_x", 130.0)
 
 
-class Scripted(Operations):
+class Scripted(CheckedOperations):
     """A user whose requests return or raise the given responses in order."""
+
+    through = "http"
 
     def __init__(self, *answers: object) -> None:
         self.checker = GrantChecker()
@@ -27,7 +30,7 @@ class Scripted(Operations):
         self.asked: list[str] = []
         self.faults: list[str] = []
 
-    def request(self, verb: str, **arguments: Any) -> Any:
+    def _request(self, verb: str, **arguments: Any) -> Any:
         self.asked.append(verb)
         answer = self.answers.pop(0)
         if isinstance(answer, Exception):
@@ -36,9 +39,6 @@ class Scripted(Operations):
 
     def report_violation(self, fault: str) -> None:
         self.faults.append(fault)
-
-    def pause(self, why: RequestFailed) -> None:
-        self.asked.append("pause")
 
 
 @pytest.mark.parametrize(
@@ -73,14 +73,16 @@ def test_grpc_errors_map_to_the_service_error_codes() -> None:
     error = call_error(grpc.StatusCode.RESOURCE_EXHAUSTED, error_details_pb2.ErrorInfo(reason="QUOTA_EXCEEDED"), retry)
     why = grpc_client.failure_of(error)
     assert (why.code, why.outcome, why.retry_after_ms) == ("quota-exceeded", Outcome.TOO_MUCH, 70)
-    assert grpc_client.failure_of(call_error(grpc.StatusCode.UNAVAILABLE)).outcome is Outcome.NOT_NOW
+    assert grpc_client.failure_of(call_error(grpc.StatusCode.UNAVAILABLE)).outcome is Outcome.FAILED
+    rejected = call_error(grpc.StatusCode.UNAVAILABLE, error_details_pb2.ErrorInfo(reason="OVERLOADED"))
+    assert grpc_client.failure_of(rejected).outcome is Outcome.NOT_NOW
     assert grpc_client.failure_of(call_error(grpc.StatusCode.DEADLINE_EXCEEDED)).outcome is Outcome.FAILED
 
 
 def test_rejected_release_is_retried() -> None:
     user = Scripted(GRANT, RequestFailed("overloaded"), RequestFailed("unavailable"), None)
     user.release(user.acquire("a"))
-    assert user.asked == ["acquire", "release", "pause", "release", "pause", "release"]
+    assert user.asked == ["acquire", "release", "release", "release"]
 
 
 def test_failed_release_is_not_retried() -> None:

@@ -7,7 +7,7 @@ import random
 import msgspec
 import pytest
 
-from loadtests.harness.clients.base import Outcome
+from holdfast.locust import Outcome
 from loadtests.locust.timeline import GROWTH, Cell, Row, Timeline, period_of, together
 
 

@@ -7,7 +7,7 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from loadtests.harness.clients.base import Outcome
+from holdfast.locust import Outcome
 from loadtests.locust import report, verdict
 from loadtests.locust.figures import Figures, Used
 from loadtests.locust.plans import Turn

@@ -11,6 +11,8 @@ import pytest
 
 import holdfast.admin
 from holdfast.cluster import LocalCluster, Shape
+from holdfast.locust import RequestFailed
+from holdfast.locust._http import HttpClient
 from holdfast.protocol.errors import Code
 from holdfast.protocol.frames import Answers, Kind, encode
 from holdfast.protocol.lockid import LockID
@@ -19,8 +21,6 @@ from holdfast.protocol.signing import signing_key
 from holdfast.servers.formation import read_formation
 from holdfast_router.operations.bulkheads import DOWN_CALLS_MAX
 from holdfast_router.sdk.connection import OUTSTANDING_MAX
-from loadtests.harness.clients.base import RequestFailed
-from loadtests.harness.clients.http_client import HttpClient
 from tests.router.service import Sdk
 from tests.shard.machine.driver import Op, section
 from tests.shard.node.processes import Caller

@@ -15,11 +15,15 @@ from holdfast.v1 import sessions_pb2, types_pb2
 from holdfast.v1.locks_pb2_grpc import LockServiceStub
 from holdfast.v1.sessions_pb2_grpc import SessionServiceStub
 
-from .base import LISTED_MAX, TTL_S, Grant, RequestFailed
+from ._results import CONNECTION_FAILED, LISTED_MAX, TTL_S, Grant, RequestFailed
+from ._target import client_certificate, trusted_authorities
 
 TIMEOUT_S: Final = 5.0
 """The deadline of a call, in addition to the time that it may wait for a lock."""
-WITHOUT_REASON: Final = {grpc.StatusCode.RESOURCE_EXHAUSTED: "throttled", grpc.StatusCode.UNAVAILABLE: "unavailable"}
+WITHOUT_REASON: Final = {
+    grpc.StatusCode.RESOURCE_EXHAUSTED: "throttled",
+    grpc.StatusCode.UNAVAILABLE: CONNECTION_FAILED,
+}
 """The error codes for statuses that come from gRPC itself, at its own limits or when no server is reachable."""
 
 
@@ -33,22 +37,31 @@ class GrpcClient:
         self._sessions = SessionServiceStub(channel)  # type: ignore[no-untyped-call]  # generated without types
 
     async def acquire(
-        self, name: str, wait_s: float = 0.0, permits: int = 0, capacity: int = 0, session: str = ""
+        self,
+        name: str,
+        wait_s: float = 0.0,
+        permits: int = 0,
+        capacity: int = 0,
+        session: str = "",
+        ttl_s: float = TTL_S,
+        shared: bool = False,
     ) -> Grant:
         request = pb.AcquireRequest(name=name, wait=_duration(wait_s), session=session)
         if not session:
-            request.ttl.CopyFrom(_duration(TTL_S))
+            request.ttl.CopyFrom(_duration(ttl_s))
+        if shared:
+            request.mode = types_pb2.LOCK_MODE_SHARED
         if capacity:
             request.mode, request.permits, request.capacity = types_pb2.LOCK_MODE_PERMITS, permits, capacity
         sent_s = time.monotonic()
         grant = (await self._call(self._locks.Acquire, request, wait_s)).grant
-        return Grant(name, grant.token, grant.lock_id, sent_s + grant.expires_in.ToTimedelta().total_seconds())
+        return Grant(name, grant.token, grant.lock_id, sent_s + grant.expires_in.ToTimedelta().total_seconds(), ttl_s)
 
     async def release(self, name: str, token: int, lock_id: str) -> None:
         await self._call(self._locks.Release, pb.ReleaseRequest(grant=_of(lock_id)))
 
-    async def renew(self, name: str, token: int, lock_id: str) -> None:
-        await self._call(self._locks.Renew, pb.RenewRequest(grant=_of(lock_id), ttl=_duration(TTL_S)))
+    async def renew(self, name: str, token: int, lock_id: str, ttl_s: float = TTL_S) -> None:
+        await self._call(self._locks.Renew, pb.RenewRequest(grant=_of(lock_id), ttl=_duration(ttl_s)))
 
     async def check(self, name: str, token: int, lock_id: str) -> bool:
         return bool((await self._call(self._locks.Check, pb.CheckRequest(grant=_of(lock_id)))).held)
@@ -66,6 +79,10 @@ class GrpcClient:
     async def end_session(self, session: str) -> None:
         await self._call(self._sessions.End, sessions_pb2.EndRequest(session=session))
 
+    async def probe(self) -> None:
+        """Open the connection with a health check, which does not count against the tenant's rate."""
+        await self._call(self._channel.unary_unary("/grpc.health.v1.Health/Check"), b"")
+
     async def close(self) -> None:
         await self._channel.close()
 
@@ -76,8 +93,14 @@ class GrpcClient:
             raise failure_of(error) from None
 
 
-async def connect(address: str, api_key: str) -> GrpcClient:
-    channel = grpc.aio.insecure_channel(address, [("grpc.use_local_subchannel_pool", 1)])
+async def connect(address: str, api_key: str, *, tls: bool = False) -> GrpcClient:
+    options = [("grpc.use_local_subchannel_pool", 1)]
+    if tls:
+        chain, key = map(str.encode, client_certificate() or ("", ""))
+        credentials = grpc.ssl_channel_credentials(trusted_authorities().encode() or None, key or None, chain or None)
+        channel = grpc.aio.secure_channel(address, credentials, options)
+    else:
+        channel = grpc.aio.insecure_channel(address, options)
     return GrpcClient(channel, api_key)
 
 

@@ -3,27 +3,30 @@
 from __future__ import annotations
 
 import re
+import ssl
 import time
 from collections.abc import Awaitable, Callable, Coroutine
-from typing import Any, ParamSpec, TypeVar
+from typing import Any, Concatenate, ParamSpec, TypeVar
 
 import holdfast
-from holdfast.errors import HoldfastError
+from holdfast.errors import HoldfastError, LockTimeout, Unavailable
 
-from .base import LISTED_MAX, TTL_S, Grant, RequestFailed
+from ._results import CONNECTION_FAILED, LISTED_MAX, TTL_S, Grant, RequestFailed
 
 P = ParamSpec("P")
 T = TypeVar("T")
 
 
-def _translating(method: Callable[P, Awaitable[T]]) -> Callable[P, Coroutine[Any, Any, T]]:
-    """Make a coroutine function raise :class:`RequestFailed` instead of the SDK's errors."""
+def _translating(
+    method: Callable[Concatenate[SdkClient, P], Awaitable[T]],
+) -> Callable[Concatenate[SdkClient, P], Coroutine[Any, Any, T]]:
+    """Make a method raise :class:`RequestFailed` instead of the SDK's errors."""
 
-    async def call(*args: P.args, **kwargs: P.kwargs) -> T:
+    async def call(client: SdkClient, /, *args: P.args, **kwargs: P.kwargs) -> T:
         try:
-            return await method(*args, **kwargs)
+            return await method(client, *args, **kwargs)
         except HoldfastError as error:
-            raise failure_of(error) from None
+            raise failure_of(error, connected=client.is_connected()) from None
 
     return call
 
@@ -34,19 +37,36 @@ class SdkClient:
         self._locks: dict[tuple[str, int], holdfast.Lock] = {}
         self._sessions: dict[str, holdfast.Session] = {}
         self._of_session: dict[str, list[tuple[str, int]]] = {}
+        self.throttled = 0
+        """The number of operations that were rejected with a 429, and that the SDK then sent again by itself."""
+        client._core.on_retry = self._note_retry
+
+    def _note_retry(self, reason: str, operations: int) -> None:
+        if reason == "throttled":
+            self.throttled += operations
+
+    def is_connected(self) -> bool:
+        return self._client.connected
 
     @_translating
     async def acquire(
-        self, name: str, wait_s: float = 0.0, permits: int = 0, capacity: int = 0, session: str = ""
+        self,
+        name: str,
+        wait_s: float = 0.0,
+        permits: int = 0,
+        capacity: int = 0,
+        session: str = "",
+        ttl_s: float = TTL_S,
+        shared: bool = False,
     ) -> Grant:
         within = self._sessions[session] if session else None
         lock: holdfast.Lock
         if capacity:
-            lock = self._client.semaphore(name, capacity, permits, ttl=TTL_S, wait=wait_s, session=within)
+            lock = self._client.semaphore(name, capacity, permits, ttl=ttl_s, wait=wait_s, session=within)
         else:
-            lock = self._client.lock(name, ttl=TTL_S, wait=wait_s, session=within)
+            lock = self._client.lock(name, ttl=ttl_s, wait=wait_s, shared=shared, session=within)
         await lock.acquire()
-        grant = Grant(name, lock.token, lock.id, time.monotonic() + lock.remaining())
+        grant = Grant(name, lock.token, lock.id, time.monotonic() + lock.remaining(), ttl_s)
         self._locks[name, grant.token] = lock
         if session:
             self._of_session[session].append((name, grant.token))
@@ -59,7 +79,7 @@ class SdkClient:
             await lock.release()
 
     @_translating
-    async def renew(self, name: str, token: int, lock_id: str) -> None:
+    async def renew(self, name: str, token: int, lock_id: str, ttl_s: float = TTL_S) -> None:
         await self._locks[name, token].renew()
 
     @_translating
@@ -96,12 +116,16 @@ class SdkClient:
         await self._client.close()
 
 
-@_translating
-async def connect(address: str, api_key: str) -> SdkClient:
-    return SdkClient(await holdfast.connect(address, api_key))
+async def connect(address: str | None, api_key: str | None, tls: ssl.SSLContext | None = None) -> SdkClient:
+    try:
+        return SdkClient(await holdfast.connect(address, api_key, tls=tls, telemetry=False))
+    except HoldfastError as error:
+        raise failure_of(error, connected=False) from None
 
 
-def failure_of(error: HoldfastError) -> RequestFailed:
+def failure_of(error: HoldfastError, *, connected: bool = True) -> RequestFailed:
     """Convert an SDK error. The code is the name of its class in lower case with hyphens."""
+    if not connected and isinstance(error, Unavailable | LockTimeout):
+        return RequestFailed(CONNECTION_FAILED, str(error))
     code = re.sub(r"(?<=[a-z])(?=[A-Z])", "-", type(error).__name__).lower()
     return RequestFailed(code, str(error), getattr(error, "retry_after_ms", 0))

@@ -1,4 +1,4 @@
-"""The messages between Locust's greenlets and the ``host`` process. Each is a length followed by msgpack."""
+"""The messages between Locust's greenlets and the ``_host`` process. Each is a length followed by msgpack."""
 
 from __future__ import annotations
 
@@ -10,6 +10,7 @@ import msgspec
 HEAD: Final = struct.Struct(">I")
 OPEN: Final = "connect"
 CLOSE: Final = "close"
+IS_CONNECTED: Final = "is connected"
 
 
 class Request(msgspec.Struct, array_like=True, frozen=True):
@@ -29,6 +30,8 @@ class Result(msgspec.Struct, array_like=True, frozen=True):
     """The error code, or an empty string on success."""
     text: str = ""
     retry_after_ms: int = 0
+    throttled: int = 0
+    """The number of 429s after which the SDK has retried since the caller's last result."""
 
 
 _encode = msgspec.msgpack.Encoder().encode

@@ -1,0 +1,154 @@
+"""The process that runs the clients for one Locust process: ``python -m holdfast.locust._host FD``.
+
+Locust replaces the sockets, threads and locks of its process with gevent's. An asyncio loop there would share gevent's
+hub or block it, and uvloop and gRPC, which are written in C, would bypass it. ``holdfast.sync`` would also run on the
+patched sockets, and gRPC has only an experimental gevent mode.
+
+The clients therefore run in this separate process, as they would in an application. Nothing is patched here, the loop
+is uvloop if it is installed, and latencies do not include waiting for other greenlets. The process exits when Locust
+closes its end of the socket.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import socket
+import ssl
+import sys
+import time
+from collections import defaultdict
+from collections.abc import Coroutine
+from typing import Any, Final
+from urllib.parse import urlsplit
+
+import msgspec
+
+from holdfast._transport.url import key_of, parse_url
+from holdfast.errors import InvalidArgument
+from holdfast.protocol.addresses import join_address, typed_address
+from holdfast.protocol.redact import quoted, without_secrets
+
+from . import _sdk
+from ._http import HttpClient
+from ._messages import CLOSE, HEAD, IS_CONNECTED, OPEN, Request, Result, framed
+from ._results import CONNECTION_FAILED, RequestFailed
+from ._target import client_certificate, interface_of, tls_context
+
+TIMEOUT_S: Final = 15.0
+"""The deadline of an operation, in addition to the time that it may wait for a lock."""
+
+
+class Host:
+    def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        self._reader = reader
+        self._writer = writer
+        self._clients: dict[int, Any] = {}
+        self._tasks: dict[int, set[asyncio.Task[None]]] = defaultdict(set)
+        """The requests in progress, by caller."""
+
+    async def serve(self) -> None:
+        decode = msgspec.msgpack.Decoder(Request).decode
+        with contextlib.suppress(asyncio.IncompleteReadError, ConnectionError):
+            while True:
+                (length,) = HEAD.unpack(await self._reader.readexactly(HEAD.size))
+                request = decode(await self._reader.readexactly(length))
+                if request.verb == CLOSE:
+                    self._start(0, self._close(request.caller))
+                else:
+                    self._start(request.caller, self._respond(request))
+        await asyncio.gather(*self._tasks[0], *map(self._close, list(self._clients)), return_exceptions=True)
+
+    def _start(self, caller: int, work: Coroutine[Any, Any, None]) -> None:
+        task = asyncio.create_task(work)
+        self._tasks[caller].add(task)
+        task.add_done_callback(self._tasks[caller].discard)
+
+    async def _close(self, caller: int) -> None:
+        for task in self._tasks.pop(caller, ()):
+            task.cancel()
+        if client := self._clients.pop(caller, None):
+            await client.close()
+
+    async def _respond(self, request: Request) -> None:
+        value, why = None, ("", "", 0)
+        began = time.perf_counter()
+        try:
+            async with asyncio.timeout(request.arguments.get("wait_s", 0) + TIMEOUT_S):
+                value = await self._execute(request)
+        except Exception as error:  # noqa: BLE001 - the waiting user counts every error
+            failure = _failure_of(error)
+            why = (failure.code, without_secrets(failure.text), failure.retry_after_ms)
+        took_ms, throttled = 1000 * (time.perf_counter() - began), 0
+        if isinstance(client := self._clients.get(request.caller), _sdk.SdkClient):
+            throttled, client.throttled = client.throttled, 0
+        if not self._writer.is_closing():
+            self._writer.write(framed(Result(request.number, took_ms, value, *why, throttled)))
+
+    async def _execute(self, request: Request) -> Any:
+        if request.verb == OPEN:
+            self._clients[request.caller] = await _connect(**request.arguments)
+            return None
+        client = self._clients[request.caller]
+        if request.verb == IS_CONNECTED:
+            # The other clients do not wait for a connection, and so have already reported its loss.
+            return not isinstance(client, _sdk.SdkClient) or client.is_connected()
+        return await getattr(client, request.verb.replace(" ", "_"))(**request.arguments)
+
+
+def _failure_of(error: Exception) -> RequestFailed:
+    if isinstance(error, RequestFailed):
+        return error
+    if isinstance(error, InvalidArgument):
+        return RequestFailed("invalid-argument", str(error))
+    if isinstance(error, ssl.SSLCertVerificationError):
+        advice = "HOLDFAST_CA must name the CA that issued it, and the address must be one that it lists"
+        return RequestFailed(CONNECTION_FAILED, f"the certificate is not trusted ({error.verify_message}): {advice}")
+    if isinstance(error, OSError):
+        return RequestFailed(CONNECTION_FAILED, str(error) or "no response in time")
+    return RequestFailed("load-test-error", repr(error))
+
+
+async def _connect(through: str, address: str, api_key: str | None) -> Any:
+    """Return a client that has reached the service."""
+    if through == "sdk":
+        presents = address and parse_url(address).tls and client_certificate()
+        return await _sdk.connect(address or None, api_key, tls_context() if presents else None)
+    try:
+        url = urlsplit(address)
+        secure = url.scheme.endswith("s")
+        place = typed_address(url.netloc, port_default=443 if secure else 80)
+    except ValueError as error:
+        raise InvalidArgument(f"in {quoted(address)}, {error}") from None
+    if interface_of(address) != through:
+        raise InvalidArgument(f"the address must begin with {through}:// or {through}s://, got {quoted(address)}")
+    client: Any
+    if through == "http":
+        client = HttpClient(place, key_of(api_key), tls_context("http/1.1") if secure else None, url.path.rstrip("/"))
+    else:
+        from . import _grpc  # noqa: PLC0415 - the import is slow, and most runs do not need it
+
+        client = await _grpc.connect(join_address(*place), key_of(api_key), tls=secure)
+    try:
+        await client.probe()
+    except BaseException:
+        await client.close()
+        raise
+    return client
+
+
+async def _serve(descriptor: int) -> None:
+    await Host(*await asyncio.open_connection(sock=socket.socket(fileno=descriptor))).serve()
+
+
+def _run(work: Coroutine[Any, Any, None]) -> None:
+    try:
+        import uvloop  # noqa: PLC0415 - only the "server" extra installs it
+    except ModuleNotFoundError:
+        asyncio.run(work)
+    else:
+        uvloop.run(work)
+
+
+if __name__ == "__main__":
+    _run(_serve(int(sys.argv[1])))

@@ -1,0 +1,192 @@
+"""The load client for the HTTP interface. It uses no HTTP library, which would take more CPU than the router does."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import ssl
+import time
+from typing import Any, Final
+from urllib.parse import quote
+
+from holdfast.protocol.addresses import join_address
+
+from ._results import LISTED_MAX, TTL_MS, TTL_S, Grant, RequestFailed
+
+RESPONSE_BYTES_MAX: Final = 16 << 20
+
+
+class HttpConnection(asyncio.Protocol):
+    """A connection that carries one request at a time."""
+
+    def __init__(self) -> None:
+        self._transport: Any = None
+        self._received = b""
+        self._response: asyncio.Future[tuple[int, bytes]] | None = None
+        self._error: Exception = ConnectionError("the server closed the connection")
+        self.is_open = True
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self._transport = transport
+
+    async def request(self, request: bytes) -> tuple[int, bytes]:
+        """Send a request, and return the status and body of the response. Raises OSError if the connection breaks."""
+        if not self.is_open:
+            raise self._error
+        self._response = asyncio.get_running_loop().create_future()
+        self._transport.write(request)
+        return await self._response
+
+    def close(self) -> None:
+        self.is_open = False
+        self._transport.close()
+
+    def data_received(self, data: bytes) -> None:
+        self._received += data
+        try:
+            self._parse()
+        except ValueError:
+            self.close()
+            self.connection_lost(ConnectionError("the server's response is not HTTP/1.1 with a known length"))
+
+    def _parse(self) -> None:
+        if len(self._received) > RESPONSE_BYTES_MAX or self._response is None:
+            raise ValueError
+        head, found, rest = self._received.partition(b"\r\n\r\n")
+        if not found:
+            return
+        head = head.lower()
+        if length := head.partition(b"\r\ncontent-length:")[2].partition(b"\r\n")[0]:
+            body = rest if len(rest) >= int(length) else None
+        elif b"chunked" in head:  # from a proxy
+            body = _unchunked(rest)
+        else:
+            raise ValueError
+        if body is None:
+            return
+        self._received = b""
+        if not self._response.done():  # The caller is cancelled when the run ends.
+            self._response.set_result((int(head[9:12]), body))
+        if b"\r\nconnection: close" in head:
+            self.close()
+
+    def connection_lost(self, error: Exception | None) -> None:
+        self.is_open = False
+        self._error = error or self._error
+        if self._response is not None and not self._response.done():
+            self._response.set_exception(self._error)
+
+
+def _unchunked(rest: bytes) -> bytes | None:
+    """Return the body of a chunked response, or None if it is incomplete."""
+    body = b""
+    while True:
+        line, found, rest = rest.partition(b"\r\n")
+        if not found or len(rest) < (size := int(line.partition(b";")[0], 16)) + 2:
+            return None
+        if size <= 0:
+            return body
+        body, rest = body + rest[:size], rest[size + 2 :]
+
+
+class HttpClient:
+    """A client that keeps its connections open, and opens another one whenever all are in use.
+
+    Its methods raise ``OSError`` if a connection fails. ``base`` is the path at which a proxy serves the router.
+    """
+
+    def __init__(
+        self, address: tuple[str, int], api_key: str, tls: ssl.SSLContext | None = None, base: str = ""
+    ) -> None:
+        self._address = address
+        self._tls = tls
+        self._base = base
+        host = join_address(*address)
+        self._head = f"Host: {host}\r\nAuthorization: Bearer {api_key}\r\nContent-Type: application/json\r\n"
+        self._connections: list[HttpConnection] = []
+        self._idle: list[HttpConnection] = []
+
+    async def acquire(
+        self,
+        name: str,
+        wait_s: float = 0.0,
+        permits: int = 0,
+        capacity: int = 0,
+        session: str = "",
+        ttl_s: float = TTL_S,
+        shared: bool = False,
+    ) -> Grant:
+        fields: dict[str, Any] = {"name": name, "session": session} if session else {"name": name, "ttl_ms": _ms(ttl_s)}
+        if wait_s:
+            fields["wait_ms"] = _ms(wait_s)
+        if capacity:
+            fields |= {"mode": "permits", "permits": permits, "capacity": capacity}
+        elif shared:
+            fields["mode"] = "shared"
+        sent_s = time.monotonic()
+        grant = await self.post("/v1/acquire", fields)
+        return Grant(name, grant["token"], grant["lock_id"], sent_s + grant["expires_in_ms"] / 1000, ttl_s)
+
+    async def release(self, name: str, token: int, lock_id: str) -> None:
+        await self.post("/v1/release", {"lock_id": lock_id})
+
+    async def renew(self, name: str, token: int, lock_id: str, ttl_s: float = TTL_S) -> None:
+        await self.post("/v1/renew", {"lock_id": lock_id, "ttl_ms": _ms(ttl_s)})
+
+    async def check(self, name: str, token: int, lock_id: str) -> bool:
+        return bool((await self.post("/v1/check", {"lock_id": lock_id}))["held"])
+
+    async def get(self, name: str) -> int:
+        return int((await self.post("/v1/get", {"name": name}))["holder_count"])
+
+    async def list(self, prefix: str) -> int:
+        return len((await self._send("GET", f"/v1/locks?prefix={quote(prefix, safe='')}&limit={LISTED_MAX}"))["locks"])
+
+    async def open_session(self) -> str:
+        return str((await self.post("/v1/sessions", {"ttl_ms": TTL_MS}))["session"])
+
+    async def end_session(self, session: str) -> None:
+        await self._send("DELETE", f"/v1/sessions/{quote(session, safe='')}")
+
+    async def post(self, path: str, fields: dict[str, Any]) -> Any:
+        """Send a JSON object, and return the decoded response. Raises :class:`RequestFailed` unless it succeeds."""
+        return await self._send("POST", path, json.dumps(fields))
+
+    async def probe(self) -> None:
+        """Open the first connection."""
+        self._idle.append(await self._connection())
+
+    async def close(self) -> None:
+        for connection in self._connections:
+            connection.close()
+
+    async def _send(self, method: str, path: str, body: str = "") -> Any:
+        request = f"{method} {self._base}{path} HTTP/1.1\r\n{self._head}Content-Length: {len(body)}\r\n\r\n{body}"
+        connection = await self._connection()
+        try:
+            status, content = await connection.request(request.encode())
+        except asyncio.CancelledError:
+            connection.close()
+            raise
+        self._idle.append(connection)
+        try:
+            response = json.loads(content)
+            if 200 <= status < 300:
+                return response
+            raise RequestFailed(response["code"], response.get("detail", ""), response.get("retry_after_ms", 0))
+        except (ValueError, LookupError, TypeError):
+            raise RequestFailed("bad-response", f"the response with HTTP status {status} is not Holdfast's") from None
+
+    async def _connection(self) -> HttpConnection:
+        while self._idle:
+            connection = self._idle.pop()
+            if connection.is_open:
+                return connection
+        loop = asyncio.get_running_loop()
+        _, connection = await loop.create_connection(HttpConnection, *self._address, ssl=self._tls)
+        self._connections = [*(each for each in self._connections if each.is_open), connection]
+        return connection
+
+
+def _ms(seconds: float) -> int:
+    return round(1000 * seconds)

@@ -1,0 +1,157 @@
+"""The Locust user class, which forwards its operations to the ``_host`` process and reports their outcomes."""
+
+from __future__ import annotations
+
+import itertools
+import logging
+import random
+import time
+from typing import Any, ClassVar, Final
+
+import gevent
+from locust import User, events
+from locust.env import Environment
+from locust.exception import RescheduleTask
+
+from holdfast.errors import InvalidArgument
+
+from . import _page
+from ._link import shared_link
+from ._messages import CLOSE, IS_CONNECTED, OPEN, Result
+from ._operations import Operations
+from ._results import CONNECTION_FAILED, Outcome, RequestFailed
+from ._target import address_of
+
+REST_AFTER_FAILURE_S: Final = 0.1
+JITTER: Final = 0.25
+
+log = logging.getLogger("holdfast.locust")
+events.init.add_listener(_page.keep_keys_secret)
+
+
+class TaskEnded(RequestFailed, RescheduleTask):  # type: ignore[misc, unused-ignore]
+    """An error that has been reported. If a task does not catch it, Locust goes on to the next task."""
+
+
+class HoldfastUser(Operations, User):
+    """A Locust user with its own connection to Holdfast. Subclass it, and call its operations from your tasks.
+
+    Each operation appears in Locust's statistics. One that is not carried out raises :class:`RequestFailed`, which ends
+    the current task unless the task catches it. The user connects at its first operation, and disconnects when it stops.
+
+    Args:
+        environment: Locust's environment. Locust creates the users itself.
+    """
+
+    abstract = True
+
+    _callers: ClassVar = itertools.count(1)
+    _reached: ClassVar[set[str]] = set()
+    """The interfaces to which a user of this process has connected."""
+    _logged: ClassVar[set[str]] = set()
+    """The interfaces for which a failure to connect has been logged."""
+
+    def __init__(self, environment: Environment) -> None:
+        super().__init__(environment)
+        self._caller = next(self._callers)
+        self._is_open = False
+        self._resume_s = 0.0
+
+    def __repr__(self) -> str:
+        return f"<{type(self).__name__} {self._caller} through {self.through}>"
+
+    def address(self) -> str:
+        """Choose the address that the user connects to.
+
+        Returns:
+            Locust's host if its scheme belongs to the user's interface, or else the address in ``HOLDFAST_URL``,
+            ``HOLDFAST_HTTP_URL`` or ``HOLDFAST_GRPC``.
+
+        Raises:
+            InvalidArgument: If ``through`` or the host is invalid, or there is no address.
+        """
+        return address_of(self.through, self.host or "")
+
+    def api_key(self) -> str | None:
+        """Choose the user's API key. Override this method to spread the users over several keys.
+
+        Returns:
+            The key, or None for the one in ``HOLDFAST_API_KEY`` or ``HOLDFAST_API_KEY_FILE``.
+        """
+        return None
+
+    def backoff(self, error: RequestFailed) -> float:
+        """Choose how long the user's next operation is delayed after an error.
+
+        Args:
+            error: The error of the last operation.
+
+        Returns:
+            The delay in seconds: Retry-After for a rejection, 0.1 for a failure, and none after a timeout. Up to a
+            quarter is added at random.
+        """
+        if error.outcome is Outcome.BUSY:
+            return 0.0
+        return (error.retry_after_ms / 1000 or REST_AFTER_FAILURE_S) * (1 + random.random() * JITTER)  # noqa: S311
+
+    def _request(self, verb: str, **arguments: Any) -> Any:
+        time.sleep(max(self._resume_s - time.monotonic(), 0))
+        if not self._is_open:
+            self._connect()
+        return self._value(verb, self._result(verb, arguments))
+
+    def _connect(self) -> None:
+        if not self._resume_s:  # This is the first attempt.
+            (self.greenlet or gevent.getcurrent()).link(lambda _: shared_link().notify(self._caller, CLOSE))
+        try:
+            target = {"through": self.through, "address": self.address(), "api_key": self.api_key()}
+        except InvalidArgument as error:
+            result = Result(0, 0.0, code="invalid-argument", text=str(error))
+        else:
+            result = self._result(OPEN, target)
+        if result.code and self.through not in self._logged:
+            self._logged.add(self.through)
+            log.error("%s cannot connect: %s", type(self).__name__, result.text)
+        self._value(OPEN, result)
+        self._is_open = True
+        self._reached.add(self.through)
+
+    def _result(self, verb: str, arguments: dict[str, Any]) -> Result:
+        began = time.perf_counter()
+        try:
+            return shared_link().request(self._caller, verb, arguments)
+        except gevent.GreenletExit:
+            # A run that ends while its users are still waiting for a connection must not pass.
+            if not self._is_reachable():
+                error = RequestFailed(CONNECTION_FAILED, "the user was stopped while it had no connection")
+                self._report(verb, 1000 * (time.perf_counter() - began), error)
+            raise
+
+    def _is_reachable(self) -> bool:
+        if not self._is_open:
+            return self.through in self._reached
+        return bool(shared_link().request(self._caller, IS_CONNECTED, {}).value)
+
+    def _value(self, verb: str, result: Result) -> Any:
+        for _ in range(result.throttled):
+            self._report(verb, None, RequestFailed("throttled"))
+        if not result.code:
+            self._report(verb, result.took_ms, None)
+            return result.value
+        why = (result.code, result.text, result.retry_after_ms)
+        self._report(verb, result.took_ms, RequestFailed(*why))
+        error = TaskEnded(*why)
+        self._resume_s = time.monotonic() + self.backoff(error)
+        raise error
+
+    def _report(self, verb: str, took_ms: float | None, error: RequestFailed | None) -> None:
+        """Report one operation to Locust. Rejections and timeouts get their own rows, and are not failures."""
+        outcome = error.outcome if error else Outcome.DONE
+        self.environment.events.request.fire(
+            request_type=self.through.upper(),
+            name=verb if outcome in (Outcome.DONE, Outcome.FAILED) else f"{verb} ({outcome})",
+            response_time=took_ms,
+            response_length=0,
+            exception=error if outcome is Outcome.FAILED else None,
+            context={**self.context(), "verb": verb, "outcome": str(outcome)},
+        )

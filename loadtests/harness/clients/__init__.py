@@ -1,1 +1,0 @@
-"""Load clients for the SDK, gRPC and HTTP. They share their method signatures, ``Grant`` and ``RequestFailed``."""

@@ -1,0 +1,82 @@
+"""How the Locust users choose their address and TLS, and how their HTTP client reads a proxy's responses."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+
+from holdfast.errors import InvalidArgument
+from holdfast.locust import RequestFailed
+from holdfast.locust._http import HttpClient
+from holdfast.locust._target import VARIABLES, address_of, without_credentials
+from tests.support.tenants import key_text
+
+KEY = key_text("abcdefghijkl")
+
+
+@pytest.fixture(autouse=True)
+def no_settings(monkeypatch):
+    for name in (*VARIABLES.values(), "HOLDFAST_CA", "HOLDFAST_LOCUST_CERT"):
+        monkeypatch.delenv(name, raising=False)
+
+
+@pytest.mark.parametrize(
+    ("address", "left"),
+    [
+        (f"https://me:{KEY}@router:1/a", "https://router:1/a"),
+        (f"holdfasts://{KEY}@router:1", "holdfasts://router:1"),
+        (f"{KEY}@router:1", "router:1"),
+        (f"http://router:1/?key={KEY}", "http://router:1/"),
+        (f"http://router:1/{KEY}", "http://router:1/hf_abcdefghijkl_<hidden>"),
+        ("holdfast+unix:///run/me@host/agent.sock", "holdfast+unix:///run/me@host/agent.sock"),
+    ],
+)
+def test_credentials_are_removed_from_an_address(address, left):
+    assert without_credentials(address) == left
+
+
+@pytest.mark.parametrize(
+    ("host", "variables", "url"),
+    [
+        ("https://r:1", {"HOLDFAST_GRPC": "127.0.0.1:2"}, "grpcs://127.0.0.1:2"),
+        ("http://r:1", {"HOLDFAST_GRPC": "r:2", "HOLDFAST_CA": "ca.pem"}, "grpc://r:2"),
+        ("", {"HOLDFAST_GRPC": "127.0.0.1:2", "HOLDFAST_URL": "holdfasts://r"}, "grpcs://127.0.0.1:2"),
+        ("", {"HOLDFAST_GRPC": "127.0.0.1:2", "HOLDFAST_CA": "ca.pem"}, "grpcs://127.0.0.1:2"),
+        ("", {"HOLDFAST_GRPC": "127.0.0.1:2"}, "grpc://127.0.0.1:2"),
+        ("", {"HOLDFAST_GRPC": "192.0.2.1:2"}, "grpcs://192.0.2.1:2"),
+        ("grpcs://r:3", {"HOLDFAST_GRPC": "r:2", "HOLDFAST_URL": "holdfast://r"}, "grpcs://r:3"),
+    ],
+)
+def test_grpc_uses_tls_if_the_other_settings_do(monkeypatch, host, variables, url):
+    for name, value in variables.items():
+        monkeypatch.setenv(name, value)
+    assert address_of("grpc", host) == url
+
+
+@pytest.mark.parametrize(
+    ("through", "host", "message"),
+    [("rest", "", "through must be"), ("sdk", "router:1", "host must be"), ("http", "", "set HOLDFAST_HTTP_URL")],
+)
+def test_unusable_settings_are_named_in_the_error(through, host, message):
+    with pytest.raises(InvalidArgument, match=message):
+        address_of(through, host)
+
+
+async def test_http_client_reads_chunks_reconnects_after_a_close_and_fails_on_a_proxys_error_page():
+    responses = [
+        b'200 OK\r\nConnection: close\r\nTransfer-Encoding: chunked\r\n\r\n4\r\n{"a"\r\n3\r\n:1}\r\n0\r\n\r\n',
+        b"503 Unavailable\r\nContent-Length: 6\r\n\r\n<html>",
+    ]
+
+    async def respond(reader, writer):
+        await reader.readuntil(b"{}")
+        writer.write(b"HTTP/1.1 " + responses.pop(0))
+        writer.close()
+
+    async with await asyncio.start_server(respond, "127.0.0.1", 0) as server:
+        client = HttpClient(server.sockets[0].getsockname(), KEY)
+        assert await client.post("/", {}) == {"a": 1}
+        with pytest.raises(RequestFailed, match="bad-response"):
+            await client.post("/", {})
+        await client.close()
