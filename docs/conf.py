@@ -6,6 +6,7 @@ generated from ``docs/README.md``, so the pages need no directives and stay plai
 
 from __future__ import annotations
 
+import os
 import posixpath
 import re
 import shutil
@@ -29,6 +30,8 @@ autodoc_default_options = {"members": True, "inherited-members": "BaseException,
 autodoc_member_order = "bysource"
 autodoc_preserve_defaults = True
 napoleon_use_ivar = True
+
+os.environ["LOCUST_SKIP_MONKEY_PATCH"] = "1"  # autodoc imports holdfast.locust.HoldfastUser.
 
 INDEX = Path(__file__).with_name("README.md")
 

@@ -36,6 +36,8 @@ class TenantUser(CheckedOperations, HoldfastUser):
     pace: ClassVar[float] = 1.0
     """The user's speed as a fraction of ``--rate``, or 0 for as fast as possible."""
 
+    _key: str | None = None
+    _is_prepared = False
     _numbers: ClassVar = itertools.count()
     _checkers: ClassVar[dict[str, GrantChecker]] = defaultdict(GrantChecker)
 
@@ -61,22 +63,23 @@ class TenantUser(CheckedOperations, HoldfastUser):
     def step(self) -> None:
         raise NotImplementedError
 
-    def on_start(self) -> None:
+    def _join_tenant(self) -> None:
         keys = self.options.api_keys
         if not keys:
             raise StopUser  # The tenants could not be created.
         number = next(TenantUser._numbers) if self.tenant is None else self.tenant
-        self._key: str = keys[number % len(keys)]
+        self._key = keys[number % len(keys)]
         self.checker = TenantUser._checkers[self._key]
         self.own = f"load/{secrets.token_hex(6)}"
         """The prefix of the lock names that only this user uses."""
-        self._is_prepared = False
 
-    def wait_time(self) -> float:  # type: ignore[override]  # Locust declares it as an attribute
+    def wait_time(self) -> float:
         wait_s: float = constant_pacing(1 / (self.pace * self.options.rate))(self) if self.pace else 0.0
         return wait_s
 
     def perform(self) -> None:
+        if self._key is None:
+            self._join_tenant()
         if not self._is_prepared:
             self.prepare()
             self._is_prepared = True

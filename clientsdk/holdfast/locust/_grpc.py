@@ -33,8 +33,8 @@ class GrpcClient:
     def __init__(self, channel: grpc.aio.Channel, api_key: str) -> None:
         self._channel = channel
         self._metadata = (("authorization", f"Bearer {api_key}"),)
-        self._locks = LockServiceStub(channel)  # type: ignore[no-untyped-call]  # generated without types
-        self._sessions = SessionServiceStub(channel)  # type: ignore[no-untyped-call]  # generated without types
+        self._locks = LockServiceStub(channel)
+        self._sessions = SessionServiceStub(channel)
 
     async def acquire(
         self,

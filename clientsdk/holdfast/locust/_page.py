@@ -1,7 +1,7 @@
 """Keeps API keys off Locust's web page and out of its reports.
 
-The page needs no sign-in. It shows the host, and its form can change the host and any option of the run. A visitor could
-therefore have the users send their key to another server.
+The page needs no sign-in. It shows the host, and its form can change the host and any option of the run. A visitor
+could therefore have the users send their key to another server.
 """
 
 from __future__ import annotations
@@ -23,8 +23,8 @@ log = logging.getLogger("holdfast.locust")
 
 def keep_keys_secret(environment: Environment, web_ui: Any = None, **_: Any) -> None:
     """Remove credentials from the hosts of a run, and restrict the form of its web page."""
-    classes = {*environment.user_classes, *(environment.available_user_classes or {}).values()}
-    ours = [user for user in classes if issubclass(user, Operations)]
+    classes: set[Any] = {*environment.user_classes, *(environment.available_user_classes or {}).values()}
+    ours: list[Any] = [user for user in classes if issubclass(user, Operations)]
     # The host of a run that also has other users may need its password for their service.
     for owner in (environment, environment.parsed_options, *ours):
         host = getattr(owner, "host", None) or ""

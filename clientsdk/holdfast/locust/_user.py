@@ -37,7 +37,7 @@ class HoldfastUser(Operations, User):
     """A Locust user with its own connection to Holdfast. Subclass it, and call its operations from your tasks.
 
     Each operation appears in Locust's statistics. One that is not carried out raises :class:`RequestFailed`, which ends
-    the current task unless the task catches it. The user connects at its first operation, and disconnects when it stops.
+    the current task unless the task catches it. The user connects at its first operation, and disconnects at its end.
 
     Args:
         environment: Locust's environment. Locust creates the users itself.
