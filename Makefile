@@ -31,6 +31,11 @@ unexport PYTHONDONTWRITEBYTECODE
 	$(INSTALL) -e '.[dev,docs]'
 	@touch $@
 
+.venv/locust-installed: .venv/serves
+	@echo "Installing Locust into .venv ..."
+	@$(INSTALL) -e '.[server,locust]' matplotlib psutil
+	@touch $@
+
 .venv/load-installed: .venv/installed
 	$(INSTALL) -e '.[dev,load]'
 	@touch $@
@@ -40,24 +45,31 @@ unexport PYTHONDONTWRITEBYTECODE
 	$(INSTALL) -e '.[dev,fuzz]'
 	@touch $@
 
-# Benchmarks run a compiled copy, as users install it: a wheel of the checkout, unpacked into .venv/compiled-packages.
+# Benchmarks run a compiled copy: a wheel of the checkout, unpacked into .venv/compiled-packages.
 # Everything else, including the programs in .venv/bin, runs the source files.
-COMPILED := PYTHONPATH="$(CURDIR)/.venv/compiled-packages"
+# COMPILE=0 makes a benchmark run the source files, and COMPILE=1 makes `make up` and `make load` run the copy.
+COPY := PYTHONPATH="$(CURDIR)/.venv/compiled-packages"
+BUILD := $(if $(filter 0,$(COMPILE)),,.venv/compiled)
+COMPILED := $(if $(BUILD),$(COPY))
+BUILD_IF_ASKED := $(if $(COMPILE),$(BUILD))
+COMPILED_IF_ASKED := $(if $(COMPILE),$(COMPILED))
 .venv/compiled: .venv/serves setup.py $(shell find clientsdk/holdfast shard/holdfast_shard router/holdfast_router -type f ! -path '*/__pycache__/*')
 	@echo "Compiling Holdfast (several minutes, repeated when the source changes) ..."
 	@touch .venv/compiling
-	@$(BIN)/pip install --quiet --disable-pip-version-check --no-deps --upgrade --target .venv/compiled-packages .
-	@ls .venv/compiled-packages/*__mypyc.* >/dev/null 2>&1 || echo "Holdfast was not compiled and will use more CPU. Check that a C compiler is installed. For details, run: $(BIN)/pip wheel -v --no-deps -w dist ."
+	@rm -rf .venv/compiled-packages
+	@HOLDFAST_COMPILE=1 HOLDFAST_PURE_PYTHON= $(BIN)/pip install --quiet --disable-pip-version-check --no-deps --target .venv/compiled-packages . || { echo "Compiling needs a C compiler and Python's headers (Debian: apt install gcc python3-dev). To run the source files instead, add COMPILE=0."; exit 1; }
 	@mv .venv/compiling $@  # keeps the start time, so that edits during the build trigger another
 
-.PHONY: help install up test browser optional holders digests soak monitoring stores slow elsewhere check fmt docs bench load compare sim mutants fuzz api coverage proto clean failover chaos extent recipes
+.PHONY: help install compiled up test browser optional holders digests soak monitoring stores slow elsewhere check fmt docs bench load compare sim mutants fuzz api coverage proto clean failover chaos extent recipes
 help:  ## List the targets
 	@grep -E '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:[^#]*## /\t/' | expand -t 12
 
 install: .venv/installed  ## Create .venv with Holdfast and the development tools
 
-up: .venv/serves  ## Run a local cluster with three nodes, two shard groups and one router
-	$(BIN)/holdfast up
+compiled: .venv/compiled  ## Build a compiled copy of the checkout in .venv/compiled-packages (needs a C compiler)
+
+up: .venv/serves $(BUILD_IF_ASKED)  ## Run a local cluster with three nodes, two shard groups and one router (COMPILE=1 compiles it first)
+	$(COMPILED_IF_ASKED) $(BIN)/holdfast up
 
 # worksteal gives each worker adjacent tests. The tests of a folder share a cluster, so fewer clusters are started.
 test: .venv/installed  ## Run the fast tests, skipping those whose optional program is missing
@@ -113,32 +125,32 @@ docs: .venv/docs-installed  ## Build the manual and the API reference into build
 	$(BIN)/sphinx-build --quiet --fresh-env --fail-on-warning --conf-dir docs --doctree-dir build/doctrees . build/docs
 	@echo "Open build/docs/index.html"
 
-bench: .venv/load-installed .venv/compiled  ## Benchmark a local cluster (example: BENCH='--concurrency 256')
+bench: .venv/load-installed $(BUILD)  ## Benchmark a local cluster (example: BENCH='--concurrency 256')
 	$(COMPILED) $(BIN)/python -m loadtests.bench --json load-reports/bench.json $(BENCH)
 
-load: .venv/load-installed .venv/compiled  ## Run a Locust load test (loadtests/README.md explains the variables, such as SCENARIO and USERS)
-	$(COMPILED) $(BIN)/python -m loadtests.locust.run $(if $(SCENARIO),--scenario $(SCENARIO)) $(if $(THROUGH),--through $(THROUGH)) $(if $(SHAPE),--shape $(SHAPE)) $(if $(USERS),--users $(USERS)) $(if $(SECONDS),--seconds $(SECONDS)) $(if $(WORKERS),--workers $(WORKERS)) $(LOAD)
+load: .venv/locust-installed $(BUILD_IF_ASKED)  ## Run a Locust load test (loadtests/README.md explains the variables, such as SCENARIO, USERS and COMPILE)
+	$(COMPILED_IF_ASKED) $(BIN)/python -m loadtests.locust.run $(if $(SCENARIO),--scenario $(SCENARIO)) $(if $(THROUGH),--through $(THROUGH)) $(if $(SHAPE),--shape $(SHAPE)) $(if $(USERS),--users $(USERS)) $(if $(SECONDS),--seconds $(SECONDS)) $(if $(WORKERS),--workers $(WORKERS)) $(LOAD)
 
-compare: .venv/load-installed .venv/compiled  ## Benchmark Holdfast against Redis, Redlock, etcd, ZooKeeper and PostgreSQL (example: COMPARE='--peers holdfast redis')
+compare: .venv/load-installed $(BUILD)  ## Benchmark Holdfast against Redis, Redlock, etcd, ZooKeeper and PostgreSQL (example: COMPARE='--peers holdfast redis')
 	$(COMPILED) $(BIN)/python -m loadtests.compare --json load-reports/compare.json --chart load-reports/compare.svg $(COMPARE)
 
-failover: .venv/installed .venv/compiled  ## Kill, pause and restart nodes under load, check the guarantees and measure the downtime
+failover: .venv/installed $(BUILD)  ## Kill, pause and restart nodes under load, check the guarantees and measure the downtime
 	$(COMPILED) $(BIN)/python -m tests.chaos.failover --rounds 10 --fault kill
 	$(COMPILED) $(BIN)/python -m tests.chaos.failover --rounds 5 --fault stop
 	$(COMPILED) $(BIN)/python -m tests.chaos.failover --rounds 3 --fault all
 	if [ "$$(id -u)" = 0 ]; then for fault in both unheard deaf; do $(COMPILED) $(BIN)/python -m tests.chaos.failover --rounds 5 --fault $$fault || exit 1; done; fi
 
 MINUTES ?= 10
-chaos: .venv/installed .venv/compiled  ## Inject process, network, disk and clock faults under load and check the guarantees (default: MINUTES=10)
+chaos: .venv/installed $(BUILD)  ## Inject process, network, disk and clock faults under load and check the guarantees (default: MINUTES=10)
 	$(COMPILED) $(BIN)/python -m tests.chaos --minutes $(MINUTES) $(if $(SEED),--seed $(SEED))
 
 mutants: .venv/installed  ## Inject each seeded bug and report which test catches it
 	$(BIN)/python -m tests.mutants
 
-extent: .venv/load-installed .venv/compiled  ## Measure how the cluster scales with the number of locks, waiters, sessions and groups
+extent: .venv/load-installed $(BUILD)  ## Measure how the cluster scales with the number of locks, waiters, sessions and groups
 	for what in names waiters sessions expiring agent reuse rows million locks growth sharding groups "groups --levels 16 --nodes 6"; do $(COMPILED) $(BIN)/python -m loadtests.scale $$what || exit 1; done
 
-recipes: .venv/load-installed .venv/compiled  ## Check and benchmark the recipes on real clusters (takes 25 minutes; needs libfaketime and PostgreSQL)
+recipes: .venv/load-installed $(BUILD)  ## Check and benchmark the recipes on real clusters (takes 25 minutes; needs libfaketime and PostgreSQL)
 	for what in tree leader claims all once; do $(COMPILED) $(BIN)/python -m loadtests.recipes $$what || exit 1; done
 
 SEEDS ?= 10000

@@ -1,6 +1,6 @@
-"""Compile the hot modules with mypyc (docs/internals/adr/0007-compiled-machine.md).
+"""Compile the hot modules with mypyc if ``HOLDFAST_COMPILE=1`` is set (docs/internals/adr/0007-compiled-machine.md).
 
-The wheel always contains the source files. Without a C compiler, it contains nothing else.
+The wheel always contains the source files. By default it contains nothing else, and takes seconds to build.
 """
 
 from __future__ import annotations
@@ -13,8 +13,6 @@ import tempfile
 from pathlib import Path
 
 from setuptools import Extension, setup
-from setuptools.command.bdist_wheel import bdist_wheel
-from setuptools.command.build_ext import build_ext
 
 COMPILED = {
     # core/call is not compiled, because interpreted classes of the router and the agent inherit from it.
@@ -40,6 +38,8 @@ COMPILED = {
     """,
 }
 """The modules to compile, by package. They were chosen by profiling (docs/reference/benchmarks.md)."""
+COMPILER = ["mypy==2.4.1", "msgspec>=0.18.5"]
+"""The packages that pip installs for a compiled build. mypyc is part of mypy, and needs msgspec's types."""
 
 # Build outside the checkout, so that a later wheel cannot pick up output from older source files.
 SCRATCH = tempfile.mkdtemp(prefix="holdfast-build-")
@@ -47,7 +47,7 @@ atexit.register(shutil.rmtree, SCRATCH, ignore_errors=True)
 
 
 def extensions() -> list[Extension]:
-    from mypyc.build import mypycify  # noqa: PLC0415 - installed only for CPython
+    from mypyc.build import mypycify  # noqa: PLC0415 - installed only for a compiled build
 
     os.environ["MYPYPATH"] = os.pathsep.join(str(Path(package).parent) for package in COMPILED)
     # `make check` checks the types. Here they only guide the code generator.
@@ -71,40 +71,14 @@ def extensions() -> list[Extension]:
     return compiled
 
 
-def give_up(error: BaseException) -> None:
-    print(f"holdfast: not compiled, the pure Python modules will be used: {error}", file=sys.stderr)
+def is_set(name: str) -> bool:
+    return os.environ.get(name, "").strip().lower() not in ("", "0", "false", "no", "off")
 
 
-class AllOrNone(build_ext):
-    """Build all extensions or none: a package's compiled modules share one library and cannot work without it."""
-
-    def run(self) -> None:
-        self.parallel = os.cpu_count()
-        try:
-            super().run()
-        except Exception as error:  # noqa: BLE001 - compilers and linkers raise many kinds of errors
-            give_up(error)
-            for extension in self.extensions:
-                Path(self.get_ext_fullpath(extension.name)).unlink(missing_ok=True)
-            self.extensions = self.distribution.ext_modules = []
-
-
-class Wheel(bdist_wheel):
-    def run(self) -> None:
-        self.run_command("build")
-        self.root_is_pure = not self.distribution.ext_modules  # an uncompiled wheel works with any Python
-        super().run()
-
-
-made: list[Extension] = []
-# Compile only for a wheel. Metadata does not need it, and an editable install must run the current source files.
-if "bdist_wheel" in sys.argv and not os.environ.get("HOLDFAST_PURE_PYTHON"):
-    try:
-        made = extensions()
-    except (Exception, SystemExit) as error:  # noqa: BLE001 - any failure of mypyc means an uncompiled wheel
-        give_up(error)
+compiling = is_set("HOLDFAST_COMPILE") and not is_set("HOLDFAST_PURE_PYTHON")
 setup(
-    ext_modules=made,
-    cmdclass={"build_ext": AllOrNone, "bdist_wheel": Wheel},
-    options={"build": {"build_base": SCRATCH}},
+    # Compile only for a wheel. Metadata does not need it, and an editable install must run the current source files.
+    ext_modules=extensions() if compiling and "bdist_wheel" in sys.argv else [],
+    setup_requires=COMPILER if compiling else [],
+    options={"build": {"build_base": SCRATCH}, "build_ext": {"parallel": os.cpu_count()}},
 )

@@ -27,7 +27,9 @@ try:
     from opentelemetry.metrics import Histogram, MeterProvider, Observation
     from opentelemetry.trace import Span, SpanKind, StatusCode, TracerProvider
 except ModuleNotFoundError as missing:
-    raise ModuleNotFoundError("holdfast.otel needs OpenTelemetry: pip install 'holdfast-locks[otel]'") from missing
+    from holdfast.protocol.installation import install_command
+
+    raise ModuleNotFoundError(f"holdfast.otel needs OpenTelemetry: {install_command('otel')}") from missing
 
 from holdfast._util.sampling import IF_NOTABLE, Budget, Sample, Sampler, Total
 from holdfast.core.lock import Hold, Listener

@@ -2,7 +2,7 @@
 # The image runs nodes, routers, the agent and all other commands: docker run holdfast COMMAND
 
 FROM python:3.11-slim AS build
-# The build compiles the hot modules. It would silently fall back to pure Python, so "ls" checks that it did not.
+# HOLDFAST_COMPILE=1 compiles the hot modules, which needs a C compiler. "ls" checks the result.
 RUN apt-get update \
     && apt-get install -y --no-install-recommends gcc libc6-dev \
     && rm -rf /var/lib/apt/lists/*
@@ -12,7 +12,7 @@ COPY clientsdk clientsdk
 COPY router router
 COPY shard shard
 RUN python -m venv /opt/holdfast \
-    && /opt/holdfast/bin/pip install --no-cache-dir -c constraints.txt '.[server]' \
+    && HOLDFAST_COMPILE=1 /opt/holdfast/bin/pip install --no-cache-dir -c constraints.txt '.[server]' \
     && ls /opt/holdfast/lib/python3.11/site-packages/*__mypyc.* \
     && /opt/holdfast/bin/pip uninstall -y pip
 

@@ -1,7 +1,6 @@
-"""A stub for old scripts that run ``python -m holdfast_shard.compiling``. The modules are now compiled during
-installation (ADR 7)."""
+"""Prints how to compile, for scripts that still run ``python -m holdfast_shard.compiling``. pip compiles (ADR 7)."""
 
-from holdfast._util.extensions import INSTALLING_COMPILES
+from holdfast.protocol.installation import uncompiled_advice
 
 if __name__ == "__main__":
-    print(INSTALLING_COMPILES)
+    print(uncompiled_advice() or "Holdfast is compiled already.")

@@ -9,6 +9,7 @@ import sys
 import pytest
 
 from holdfast.cli.program import run_program
+from holdfast.protocol.installation import install_command
 
 from ..system.integration.running import holdfast
 
@@ -41,6 +42,6 @@ def test_missing_server_dependencies_give_install_hint(
 ) -> None:
     monkeypatch.setattr(importlib.util, "find_spec", lambda _name: None)
     assert run_program(["node", "run", "--help"]) == 78
-    assert "pip install 'holdfast-locks[server]'" in capfd.readouterr().err
+    assert install_command("server") in capfd.readouterr().err
     assert run_program(["node", "--help"]) == 0
     assert "replace" in capfd.readouterr().out

@@ -17,9 +17,6 @@ from holdfast.protocol.typed import typed_flag, variable
 
 PURE_VARIABLE: Final = "HOLDFAST_PURE_PYTHON"
 """The environment variable that makes this process run the sources, if it is set to any non-empty value."""
-INSTALLING_COMPILES: Final = (
-    "Nothing to do: `pip install` compiles Holdfast where there is a C compiler; an editable install runs the sources."
-)
 PACKAGES: Final = frozenset({"holdfast", "holdfast_router", "holdfast_shard"})
 
 

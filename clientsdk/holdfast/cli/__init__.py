@@ -7,6 +7,8 @@ import signal
 import sys
 from collections.abc import Sequence
 
+from holdfast.protocol.installation import install_command
+
 from ._startup import restore_locale_variable, restore_sigchld
 from .dumps import forbid_core_dumps
 from .exits import Signalled
@@ -37,7 +39,7 @@ def _run(arguments: list[str]) -> int:
     except ModuleNotFoundError as error:
         if error.name not in ("typer", "rich"):
             raise
-        print("holdfast: the command line needs more packages: pip install 'holdfast-locks[cli]'", file=sys.stderr)
+        print(f"holdfast: the command line needs more packages: {install_command('cli')}", file=sys.stderr)
         return 78
     except KeyboardInterrupt:
         return Signalled(signal.SIGINT)  # Exit without a traceback, as a running command does.

@@ -22,6 +22,7 @@ from holdfast._transport.url import Address, key_of_file, parse_url
 from holdfast.errors import HoldfastError, InvalidArgument, Unavailable
 from holdfast.protocol.agent import decode_lock_refusal
 from holdfast.protocol.frames import UNREADABLE
+from holdfast.protocol.installation import install_command
 from holdfast.protocol.messages import Msg
 from holdfast.protocol.stream import Splitter, open_socket, pack
 from holdfast.protocol.tls import TlsUnusable, Trust
@@ -250,7 +251,7 @@ def _telemetry(server: AgentServer, values: Mapping[str, Any], path: Path) -> Ag
     try:
         from holdfast.agent.telemetry import AgentTelemetry  # noqa: PLC0415 - needs an extra
     except ImportError:
-        raise SettingError("--metrics needs more packages: pip install 'holdfast-locks[telemetry]'") from None
+        raise SettingError(f"--metrics needs more packages: {install_command('telemetry')}") from None
     return AgentTelemetry(server, values, otlp)
 
 

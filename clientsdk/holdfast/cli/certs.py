@@ -9,6 +9,7 @@ import msgspec
 import typer
 
 from holdfast.protocol.frames import UNREADABLE
+from holdfast.protocol.installation import install_command
 from holdfast.protocol.typed import file_text, typed_path
 
 from .exits import Exit, Stop
@@ -51,7 +52,7 @@ def certs(
             make_certificates,
         )
     except ImportError:
-        raise Stop(Exit.CONFIG, "cryptography is not installed here: pip install 'holdfast-locks[server]'") from None
+        raise Stop(Exit.CONFIG, f"cryptography is not installed here: {install_command('server')}") from None
     hosts = [_parsed("--host", certificate_host, each) for each in host or ()]
     file, directory = _parsed("--formation", typed_path, formation), _parsed("--out", typed_path, out)
     try:

@@ -15,6 +15,8 @@ from typing import Any, NoReturn
 import typer
 from typer.core import TyperCommand
 
+from holdfast.protocol.installation import install_command
+
 from .exits import Exit, Stop
 
 node = typer.Typer(no_args_is_help=True, help="Form a cluster, run a node, or replace a lost disk.")
@@ -56,7 +58,7 @@ def need_servers() -> None:
     # The server code is part of every installation. Check for the dependency that is least likely to have been
     # installed for another reason.
     if importlib.util.find_spec("pysyncobj") is None:
-        raise Stop(Exit.CONFIG, "the servers need more packages: pip install 'holdfast-locks[server]'")
+        raise Stop(Exit.CONFIG, f"the servers need more packages: {install_command('server')}")
 
 
 def _exec(package: str, *arguments: str) -> NoReturn:

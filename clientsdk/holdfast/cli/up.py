@@ -19,6 +19,7 @@ import typer
 
 from holdfast._transport.discovery import Credentials, announce
 from holdfast.cluster import ClusterError, LocalCluster, Shape
+from holdfast.protocol.installation import uncompiled_advice
 from holdfast.protocol.tls import CA_VARIABLE
 from holdfast.protocol.typed import typed_path
 from holdfast.servers.settings import SettingError, configure
@@ -83,6 +84,8 @@ def up(
     )
     try:
         with _interruptible(), _running(make()) as cluster, _announced(cluster):
+            if advice := uncompiled_advice():
+                note(f"the servers are not compiled; {advice}")
             if command:
                 return asyncio.run(_run(cluster, command))
             return asyncio.run(_serve(cluster, directory))
@@ -181,7 +184,9 @@ def _print_banner(cluster: LocalCluster, kept: Path | None) -> None:
     print(
         f"Holdfast is up: {shape.nodes} nodes, {shape.groups} lock groups of {shape.replicas} replicas, router on "
         f"{cluster.url.partition('://')[2]}.\n\n"
-        f"In a browser, with the key below: {cluster.http_url}/console\n\n"
+        f"In a browser: {cluster.http_url}/console\n"
+        f"  Sign in with HOLDFAST_OPERATOR_KEY (below) to see everything, including the Cluster and Tenants pages.\n"
+        f"  With HOLDFAST_API_KEY, you see what a tenant sees.\n\n"
         f"In another terminal:\n"
         f"  {me} lock deploy -- sh -c 'echo $HOLDFAST_LOCK_TOKEN'\n"
         f"  {me} status\n\n"
@@ -191,7 +196,7 @@ def _print_banner(cluster: LocalCluster, kept: Path | None) -> None:
         f"  export HOLDFAST_GRPC={cluster.grpc_address}  # gRPC, package holdfast.v1 (docs/reference/grpc.md)\n"
         f"  export HOLDFAST_API_KEY={cluster.api_key}\n"
         + (f"  export {CA_VARIABLE}={shlex.quote(str(cluster.authority))}\n" if cluster.authority else "")
-        + "\n"
+        + f"\nAs the operator:\n  export HOLDFAST_OPERATOR_KEY={cluster.operator_key}\n\n"
         + (f"Ctrl-C stops it; its data stays in {kept}." if kept else "Ctrl-C stops it and removes its data."),
         flush=True,
     )

@@ -14,6 +14,7 @@ from holdfast._transport import confinement
 from holdfast._transport.url import Address
 from holdfast.protocol.addresses import join_address, split_address, typed_address
 from holdfast.protocol.errors import HoldfastError
+from holdfast.protocol.installation import install_command
 from holdfast.protocol.tls import CA_VARIABLE, client_context
 
 from .forming import ClusterError, Known, Shape, cluster_of, formed, free_ports, opened
@@ -362,7 +363,7 @@ class LocalCluster:
         try:
             from .certificates import AuthorityUnusable, make_certificates  # noqa: PLC0415 - see the error
         except ImportError:
-            raise ClusterError("TLS needs cryptography: pip install 'holdfast-locks[server]'") from None
+            raise ClusterError(f"TLS needs cryptography: {install_command('server')}") from None
         try:
             cluster = cluster_of(self.formation)
             make_certificates(self._certificates, cluster, range(1, self.shape.nodes + 1), hosts=[self._host])

@@ -1,4 +1,4 @@
-"""Fencing for Redis commands. It requires ``pip install 'holdfast-locks[redis]'``::
+"""Fencing for Redis commands. It requires the ``redis`` extra (``pip install '.[redis]'`` in a checkout)::
 
     from holdfast.fencing.redis import execute
 

@@ -1,4 +1,4 @@
-"""Fencing for objects in S3 and compatible stores. It requires ``pip install 'holdfast-locks[s3]'``::
+"""Fencing for S3 and compatible stores. It requires the ``s3`` extra (``pip install '.[s3]'`` in a checkout)::
 
     from holdfast.fencing import s3
 

@@ -10,6 +10,7 @@ import sys
 from collections.abc import Hashable
 from typing import Any, Final
 
+from holdfast.protocol.installation import uncompiled_advice
 from holdfast.protocol.limits import LINK_COMPLAINT_S
 from holdfast.protocol.redact import without_secrets
 from holdfast.protocol.version import package_version
@@ -75,9 +76,11 @@ def configure_logs(level: int | str = logging.INFO) -> None:
 
 
 def log_start(log: logging.Logger, configuration: Configuration) -> None:
-    """Log the server's version and settings as the first line of its log."""
+    """Log the server's version and settings as the first line of its log, and warn if it is not compiled."""
     extra = {"server": configuration.server, "version": package_version(), "settings": configuration.shown()}
     log.info("the server starts", extra=extra)
+    if advice := uncompiled_advice():
+        log.warning("the server is not compiled", extra={"advice": advice})
 
 
 def log_end(log: logging.Logger, code: int, error: Exception) -> None:

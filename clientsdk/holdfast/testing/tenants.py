@@ -17,6 +17,7 @@ from holdfast._transport import confinement
 from holdfast._transport.confinement import Confinement
 from holdfast._transport.url import parse_url
 from holdfast.cluster import ClusterError, LocalCluster, Shape
+from holdfast.protocol.installation import install_command
 from holdfast.protocol.tls import client_context
 
 from ._isolation import Scope, isolation
@@ -55,7 +56,7 @@ def local_cluster(shape: Shape = SMALLEST) -> LocalCluster:
         holdfast.cluster.ClusterError: The servers' dependencies are not installed.
     """
     if find_spec("pysyncobj") is None:
-        raise ClusterError("a real cluster needs more packages: pip install 'holdfast-locks[server]'")
+        raise ClusterError(f"a real cluster needs more packages: {install_command('server')}")
     return LocalCluster(shape=shape)
 
 

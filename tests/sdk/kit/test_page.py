@@ -11,6 +11,8 @@ from pathlib import Path
 import psutil
 import pytest
 
+from holdfast.protocol.installation import install_command
+
 PAGE = Path(__file__).parents[3] / "docs" / "guide" / "test-kit.md"
 
 TENANTS = """
@@ -74,4 +76,4 @@ def test_documented_examples_pass_and_leave_no_process(tmp_path: Path, workers: 
 def test_base_package_can_simulate_and_says_which_extra_a_real_cluster_needs(tmp_path: Path) -> None:
     result = python(tmp_path, "-c", BASE_PACKAGE)
     assert result.stdout == "True\n", result.stderr
-    assert result.stderr.endswith("pip install 'holdfast-locks[server]'\n")
+    assert result.stderr.endswith(f"{install_command('server')}\n")

@@ -20,12 +20,14 @@ TESTING = (
     "trustme",
 )
 """The packages that the tests need in a fresh environment."""
+NOT_INHERITED = ("PYTHON", "PYTEST", "HOLDFAST_COMPILE", "MAKE")
 PROGRAM = """
 import asyncio, json, subprocess, sys
 from pathlib import Path
 import holdfast
 import holdfast.sync
 from holdfast.core import channel
+from holdfast.protocol.installation import uncompiled_advice
 from holdfast_router.dispatch import group
 from holdfast_shard.machine import lock_table
 
@@ -38,7 +40,8 @@ with holdfast.sync.connect() as client, client.lock("elsewhere") as lock:
     assert lock.token > first
 status = subprocess.run([Path(sys.executable).with_name("holdfast"), "status", "--json"], stdout=subprocess.PIPE)
 files = [channel.__file__, group.__file__, lock_table.__file__]
-print(json.dumps({"files": files, "compiled": json.loads(status.stdout)["nodes"][0]["compiled"]}))
+compiled = json.loads(status.stdout)["nodes"][0]["compiled"]
+print(json.dumps({"files": files, "compiled": compiled, "advice": uncompiled_advice()}))
 """
 """A program that acquires a lock with both SDKs and reports which module files are loaded."""
 
@@ -50,7 +53,7 @@ class Fresh:
         self.run(sys.executable, "-m", "venv", folder / "venv")
 
     def run(self, *command: str | Path, cwd: Path | None = None, **variables: str) -> str:
-        environment = {name: value for name, value in os.environ.items() if not name.startswith(("PYTHON", "PYTEST"))}
+        environment = {name: value for name, value in os.environ.items() if not name.startswith(NOT_INHERITED)}
         done = subprocess.run(
             [str(part) for part in command], cwd=cwd or self.folder, env={**environment, **variables},
             capture_output=True, text=True, timeout=1500, check=False,

@@ -38,11 +38,26 @@ def lowest() -> list[str]:
 
 @pytest.mark.long
 @pytest.mark.timeout(900)
-def test_pure_python_build_produces_platform_independent_wheel(tmp_path: Path) -> None:
+@pytest.mark.parametrize("variables", [{}, {"HOLDFAST_COMPILE": "1", "HOLDFAST_PURE_PYTHON": "1"}], ids=str)
+def test_uncompiled_build_needs_no_mypy_and_is_platform_independent(tmp_path: Path, variables: dict[str, str]) -> None:
     fresh = Fresh(tmp_path)
-    fresh.run(fresh.bin / "pip", "wheel", "-q", "--no-deps", "-w", tmp_path, ROOT, HOLDFAST_PURE_PYTHON="1")
+    log = tmp_path / "pip.log"
+    fresh.run(fresh.bin / "pip", "wheel", "--log", log, "--no-deps", "-w", tmp_path, ROOT, **variables)
     (wheel,) = tmp_path.glob("*.whl")
     assert wheel.name.endswith("-py3-none-any.whl")
+    assert "Collecting setuptools" in log.read_text()
+    assert "Collecting mypy" not in log.read_text()
+
+
+@pytest.mark.long
+@pytest.mark.timeout(900)
+def test_documented_git_command_installs_sdk_and_printed_hint_adds_command_line(tmp_path: Path) -> None:
+    fresh = Fresh(tmp_path)
+    documented = re.findall(r"^pip install .+", (ROOT / "README.md").read_text(), re.MULTILINE)[0]
+    fresh.run("sh", "-c", f"{fresh.bin}/" + re.sub(r"https://HOST/[\w-]+", f"file://localhost{ROOT}", documented))
+    refusal = fresh.run("sh", "-c", f"! {fresh.bin}/holdfast --help 2>&1")
+    fresh.run("sh", "-c", refusal.partition("needs more packages: ")[2])
+    assert "Usage" in fresh.run(fresh.bin / "holdfast", "--help")
 
 
 @pytest.mark.long
@@ -59,5 +74,6 @@ def test_git_install_without_compiler_works_with_oldest_dependencies(tmp_path: P
     )  # fmt: skip
     said = json.loads(fresh.serve())
     assert said["compiled"] is False
+    assert re.search(r"HOLDFAST_COMPILE=1 .* 'holdfast-locks @ git\+file://", said["advice"])
     assert all(Path(file).is_relative_to(tmp_path) and file.endswith(".py") for file in said["files"])
     fresh.test(*EVERYWHERE)

@@ -1,8 +1,11 @@
-"""A wheel built with a C compiler has its hot modules compiled, and they behave like their sources."""
+"""The Dockerfile's commands compile the hot modules, which behave like their sources. No other test compiles."""
 
 from __future__ import annotations
 
 import json
+import re
+import shutil
+import sys
 from pathlib import Path
 
 import pytest
@@ -32,19 +35,30 @@ ALIKE = (
 patch no limit or method (those are compiled in)."""
 
 
+def build_like_dockerfile(fresh: Fresh) -> None:
+    """Copy the files of the Dockerfile's build stage, and run its last command with ``fresh`` as the environment."""
+    stage = (ROOT / "infra/docker/Dockerfile").read_text().replace("\\\n", "").split("\nFROM ")[1]
+    source = fresh.folder / "source"
+    source.mkdir()
+    for line in re.findall(r"^COPY (.+) \S+$", stage, re.MULTILINE):
+        for name in line.split():
+            (shutil.copytree if (ROOT / name).is_dir() else shutil.copy)(ROOT / name, source / name)
+    command = re.findall(r"^RUN (.+)$", stage, re.MULTILINE)[-1].replace("/opt/holdfast", str(fresh.bin.parent))
+    command = command.replace("python3.11", "python3.*").replace("python -m", f"{sys.executable} -m")
+    fresh.run("sh", "-c", command, cwd=source)
+
+
 @pytest.mark.long
 @pytest.mark.timeout(1800)
 def test_wheel_is_compiled_and_passes_same_tests_as_sources(tmp_path: Path) -> None:
     fresh = Fresh(tmp_path)
-    said = fresh.run(fresh.bin / "pip", "wheel", "-v", "--no-deps", "-w", tmp_path, ROOT)
-    assert "not compiled" not in said, said[-8000:]
-    (wheel,) = tmp_path.glob("*.whl")
-    pinned = ("-c", ROOT / "constraints.txt")
-    fresh.run(fresh.bin / "pip", "install", "-q", *pinned, f"holdfast-locks[server] @ {wheel.as_uri()}", *TESTING)
+    fresh.run(fresh.bin / "pip", "install", "-q", "-c", ROOT / "constraints.txt", *TESTING)
+    build_like_dockerfile(fresh)
 
     for pure in ("", "1", ""):  # on the same disk
         runs = json.loads(fresh.serve(HOLDFAST_PURE_PYTHON=pure))
         assert runs["compiled"] is not bool(pure)
+        assert runs["advice"].endswith("unset HOLDFAST_PURE_PYTHON") if pure else runs["advice"] is None
         for file in runs["files"]:
             assert Path(file).is_relative_to(tmp_path)
             assert Path(file).suffix == (".py" if pure else ".so")

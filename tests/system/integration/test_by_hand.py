@@ -12,6 +12,7 @@ from pathlib import Path
 
 import pytest
 
+from holdfast.protocol.installation import compile_command
 from tests.support.polling import wait_until
 from tests.support.ports import free_ports
 
@@ -77,8 +78,10 @@ def test_servers_exit_with_code_5_when_port_is_in_use(tmp_path: Path) -> None:
     assert f"cannot listen on {address}" in router.stderr
     for server, done in (("node", node), ("router", router)):
         *lines, plain = done.stderr.splitlines()
-        first, *_, last = [json.loads(line) for line in lines]
+        first, second, *_, last = [json.loads(line) for line in lines]
         assert (first["event"], first["server"]) == ("the server starts", server)
+        assert (second["event"], second["level"]) == ("the server is not compiled", "warning")
+        assert second["advice"].endswith(compile_command().split(" -m ")[-1])
         assert {"event", "level", "timestamp"} <= first.keys()
         assert (last["event"], last["exit_code"]) == ("the server ends", 5)
         assert plain == f"holdfast {server}: {last['why']}"

@@ -19,6 +19,7 @@ import pytest
 import holdfast as sdk
 from holdfast._util.clock import boottime_ms
 from holdfast.cluster import LocalCluster, Shape
+from holdfast.protocol.installation import install_command
 from tests.cli.processes import gone
 from tests.support.polling import wait_until
 
@@ -327,7 +328,7 @@ PathFinder.find_spec = lambda name, *others: None if name == {package!r} else fi
     path = os.pathsep.join([str(tmp_path), os.environ.get("PYTHONPATH", "")])
     done = holdfast(*command, environment={**environment_in(tmp_path), "PYTHONPATH": path})
     assert (done.returncode, done.stderr.count("\n")) == (78, 1), done.stderr
-    assert f"pip install 'holdfast-locks[{extra}]'" in done.stderr
+    assert install_command(extra).split(" -m ")[-1] in done.stderr
 
 
 async def test_non_ascii_output_is_escaped_on_ascii_terminal(

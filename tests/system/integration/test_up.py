@@ -17,6 +17,7 @@ import pytest
 from holdfast._transport.discovery import Credentials
 from holdfast._transport.url import parse_url
 from holdfast.cluster import ClusterError, LocalCluster, Shape, fetch_status
+from holdfast.protocol.installation import compile_command
 from tests.cli.processes import gone
 from tests.support.optional import needs
 from tests.support.polling import wait_until
@@ -50,6 +51,12 @@ def test_kill_9_leaves_no_process(up: Up) -> None:
     up.process.wait()
     for pid in servers:
         wait_until(lambda pid=pid: gone(pid), "a server to end with what started it")  # type: ignore[misc]
+
+
+def test_banner_has_operator_key_and_compile_command(up: Up) -> None:
+    up.await_ready()
+    assert f"export HOLDFAST_OPERATOR_KEY={up.credentials().operator_key}\n" in up.said()
+    assert re.search(rf"not compiled.*{re.escape(compile_command().split(' -m ')[-1])}\n", up.said())
 
 
 def test_commands_in_another_terminal_find_cluster_without_settings(up: Up) -> None:

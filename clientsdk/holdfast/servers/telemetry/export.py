@@ -6,6 +6,7 @@ import logging
 from typing import TYPE_CHECKING, Final
 from urllib.parse import urlsplit
 
+from holdfast.protocol.installation import install_command
 from holdfast.servers.settings import SettingError
 
 from . import variables
@@ -34,7 +35,7 @@ def exporting(server: str, endpoint: str | None, instance: str) -> Otlp | None:
     try:
         from .otlp import Otlp  # noqa: PLC0415 - slow to import, and optional for the agent
     except ImportError:
-        why = "OTLP needs more packages: pip install 'holdfast-locks[telemetry]'"
+        why = f"OTLP needs more packages: {install_command('telemetry')}"
         if endpoint:
             raise SettingError(why) from None
         # Platforms set the standard variables for all programs. That must not keep a server from starting.
