@@ -76,6 +76,7 @@ class Peers:
         self._handlers: dict[str, Callable[[bytes], bytes]] = {}
         self._pending: dict[tuple[str, int], asyncio.Future[bytes | None]] = {}
         self._numbers = itertools.count(1)
+        self._observers: list[Callable[[], None]] = []
 
     def others(self) -> list[RouterRecord]:
         """Return the other routers that are up or have failed recently, sorted by name.
@@ -92,13 +93,21 @@ class Peers:
         listed = [*running, *(each for place, each in failed.items() if place not in taken)]
         return sorted(listed, key=lambda each: (each.name, each.identity))
 
+    def unlisted(self, routers: int) -> int:
+        """Return how many of ``routers`` are missing from :meth:`others` because all nodes run an earlier release."""
+        return 0 if self._lists else routers - 1
+
+    def on_change(self, observer: Callable[[], None]) -> None:
+        """Call ``observer`` whenever the result of :meth:`others` may have changed."""
+        self._observers.append(observer)
+
     def listen(self, notice: Notice[Q], listener: Callable[[str, Q], None]) -> None:
         """Call ``listener`` with the sender's identity and the content of each such notice from another router."""
         self._listeners[notice.name] = lambda sender, payload: listener(sender, notice.decode(payload))
 
-    def publish(self, notice: Notice[Q], content: Q) -> None:
-        """Send a notice to all other routers."""
-        receivers = [each.identity for each in self.others()]
+    def publish(self, notice: Notice[Q], content: Q, *, to: str = "") -> None:
+        """Send a notice to the router with the identity ``to``, or else to all other routers."""
+        receivers = [to] if to else [each.identity for each in self.others()]
         if receivers:
             self._send(receivers, Purpose.NOTICE, notice.name, 0, encode(content))
 
@@ -145,11 +154,17 @@ class Peers:
     def node_down(self, node: int) -> None:
         self._links.pop(node, None)
         self._lists.pop(node, None)
+        self._changed()
+
+    def _changed(self) -> None:
+        for observer in self._observers:
+            observer()
 
     def received(self, node: int, kind: int, body: bytes) -> None:
         """Handle a ROUTERS or RELAY message from a node."""
         if kind == Msg.ROUTERS:
             self._lists[node] = decode_routers(body)
+            self._changed()
             return
         # The connection also carries lock operations, so no error in another router's message may close it.
         try:

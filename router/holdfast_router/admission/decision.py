@@ -36,7 +36,7 @@ class Denied:
 
 
 class Later(enum.Enum):
-    """A placeholder for a decision that has to wait for a response from Redis."""
+    """A placeholder for a decision that has to wait for a response from Redis or from other routers."""
 
     LATER = enum.auto()
 
@@ -45,14 +45,14 @@ LATER: Final = Later.LATER
 Decision = Denied | None
 """The result of the rate limiter: None if the batch is admitted, otherwise the rejection."""
 Decided = Callable[[Decision], None]
-"""A callback that receives a deferred decision. It is called once, after one round trip to Redis."""
+"""A callback that receives a deferred decision. It is called once."""
 
 
 class RateLimitStatus(Struct, frozen=True):
     """The values of the ``RateLimit`` header fields: ``limit`` operations per second on average, and ``burst`` at once.
 
-    The values describe the tenant's whole quota while the routers share their counts through Redis. Otherwise they
-    describe this router's share of the quota.
+    The values describe the tenant's whole quota, without the shares of routers that can neither lend them nor use
+    Redis.
     """
 
     limit: float

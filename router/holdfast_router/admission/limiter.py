@@ -32,8 +32,19 @@ _LANES: Final = 1 << 17
 
 class _Rates(Protocol):
     def ask(self, tenant: int, quotas: Quotas, operations: int) -> Decision | Later: ...
+    def wait(self, tenant: int, operations: int, decided: Decided) -> None: ...
     def charge(self, tenant: int, quotas: Quotas, operations: int) -> None: ...
     def rate_limit_status(self, tenant: int, quotas: Quotas) -> RateLimitStatus: ...
+
+
+class Lenders(Protocol):
+    """The other routers, which lend the parts of their shares that they do not use. ``sharing`` implements it."""
+
+    def borrow(self, tenant: int, quotas: Quotas, operations: int) -> Decision | Later: ...
+    def wait(self, tenant: int, operations: int, decided: Decided) -> None: ...
+    def overdrawn(self, tenant: int, quotas: Quotas) -> None: ...
+    def in_flight_max(self, tenant: int, quotas: Quotas) -> int: ...
+    def rate_limit_status(self, tenant: int, quotas: Quotas, own: RateLimitStatus) -> RateLimitStatus: ...
 
 
 class SharedLimiter(Protocol):
@@ -104,7 +115,7 @@ class RateLimiter:
             self._rates.charge(tenant, quotas, operations)
         else:
             in_flight = self._in_flight.get(tenant * _LANES + lane, 0)
-            limit = self._in_flight_max(quotas)
+            limit = self._in_flight_max(tenant, quotas, in_flight)
             if in_flight >= limit:
                 # Retry-After is the latency of a batch, scaled by how far the tenant is over its limit.
                 took_s = max(self._took_s.get(lane, 0.0), RETRY_S_MIN)
@@ -115,8 +126,11 @@ class RateLimiter:
             self._count(tenant, ADMITTED if decision is None else decision.quota, operations, lane)
         return decision
 
-    def _in_flight_max(self, quotas: Quotas) -> int:
-        return max(quotas.in_flight // self._local.routers, 1)
+    def _in_flight_max(self, tenant: int, quotas: Quotas, in_flight: int) -> int:
+        share = max(quotas.in_flight // self._local.routers, 1)
+        if in_flight < share or self._local.lenders is None:
+            return share
+        return max(self._local.lenders.in_flight_max(tenant, quotas), share)
 
     def admit_unpaid(self, tenant: int, operations: int, lane: int, *, priority: bool) -> bool:
         """Admit a batch for a stalled group without charging it, and return whether the lane had room for it.
@@ -126,8 +140,9 @@ class RateLimiter:
         for one operation per lease that the tenant may have. If the result is False, call :meth:`ask`.
         """
         quotas = self._quotas[tenant]
-        limit = quotas.held + quotas.waiters + quotas.sessions if priority else self._in_flight_max(quotas)
-        if self._in_flight.get(tenant * _LANES + lane, 0) >= limit:
+        in_flight = self._in_flight.get(tenant * _LANES + lane, 0)
+        leases = quotas.held + quotas.waiters + quotas.sessions
+        if in_flight >= (leases if priority else self._in_flight_max(tenant, quotas, in_flight)):
             return False
         self._count(tenant, ADMITTED, operations, lane)
         return True
@@ -138,9 +153,9 @@ class RateLimiter:
             self.charge(tenant, operations)
 
     def wait(self, tenant: int, operations: int, decided: Decided, lane: int = NO_GROUP) -> None:
-        """Wait for a deferred decision. ``decided`` is called once, within :data:`ANSWER_S_MAX`."""
-        assert self._shared is not None, "only the shared limiter defers decisions"
-        self._shared.wait(tenant, operations, partial(self._decided, tenant, operations, lane, decided))
+        """Wait for a deferred decision. ``decided`` is called once, when Redis or the other routers have responded
+        or timed out."""
+        self._rates.wait(tenant, operations, partial(self._decided, tenant, operations, lane, decided))
 
     def _decided(self, tenant: int, operations: int, lane: int, decided: Decided, decision: Decision) -> None:
         self._count(tenant, ADMITTED if decision is None else decision.quota, operations, lane)
@@ -246,15 +261,24 @@ RATE_MIN: Final = 0.001
 """The rate that is used for a tenant whose rate is 0, so that Retry-After stays finite."""
 FORGET_EVERY_S: Final = 60.0
 """The interval at which full buckets are dropped. This loses nothing, because a new bucket starts full."""
+SLACK_S: Final = 0.25
+"""While routers exchange a tenant's tokens, each bucket also holds what it earns in this time. Otherwise a small bucket
+would overflow between two requests of a borrower."""
 
 
 class LocalLimiter:
-    """The rate limiter that works without Redis. Each live router admits an equal share of each tenant's quota."""
+    """The rate limiter that works without Redis. Each live router earns an equal share of each tenant's rate, and
+    borrows from ``lenders`` if it needs more."""
 
     def __init__(self, clock: Callable[[], float], routers: int = 1) -> None:
         self._clock = clock
         self.routers = routers
         """The number of live routers, including this one."""
+        self.lenders: Lenders | None = None
+        self.widened: set[int] = set()
+        """The tenants whose buckets are larger by :data:`SLACK_S`."""
+        self.on_lent: Callable[[int, Quotas, int], None] = lambda tenant, quotas, tokens: None
+        """Receives the number of tokens that this router has lent."""
         self._buckets: dict[int, TokenBucket] = {}
         self._quotas: dict[int, Quotas] = {}
         """The quotas from which each tenant's bucket was sized."""
@@ -266,13 +290,13 @@ class LocalLimiter:
             self.routers = routers
             now = self._clock()
             for tenant, quotas in self._quotas.items():
-                self._buckets[tenant].resize(*self._share(quotas), now)
+                self._buckets[tenant].resize(*self._share(tenant, quotas), now)
 
     def bucket(self, tenant: int, quotas: Quotas, now: float) -> TokenBucket:
         """Return the tenant's bucket, after creating or resizing it to match ``quotas``."""
         if now >= self._forget_at:
             self._forget(now)
-        rate, burst = self._share(quotas)
+        rate, burst = self._share(tenant, quotas)
         bucket = self._buckets.get(tenant)
         if bucket is None:
             bucket = self._buckets[tenant] = TokenBucket(rate, burst, now)
@@ -281,9 +305,10 @@ class LocalLimiter:
         self._quotas[tenant] = quotas
         return bucket
 
-    def _share(self, quotas: Quotas) -> tuple[float, float]:
+    def _share(self, tenant: int, quotas: Quotas) -> tuple[float, float]:
         """Return this router's share of the rate and of the burst."""
-        return max(quotas.rate / self.routers, RATE_MIN), max(quotas.burst / self.routers, 1.0)
+        rate, burst = max(quotas.rate / self.routers, RATE_MIN), max(quotas.burst / self.routers, 1.0)
+        return rate, burst + rate * SLACK_S if tenant in self.widened else burst
 
     def used(self) -> list[tuple[int, Quotas]]:
         """Return the tenants whose buckets may not be full, with their quotas."""
@@ -294,25 +319,41 @@ class LocalLimiter:
         for tenant in [tenant for tenant, bucket in self._buckets.items() if bucket.full_after_s(now) <= 0.0]:
             del self._buckets[tenant], self._quotas[tenant]
 
-    def ask(self, tenant: int, quotas: Quotas, operations: int) -> Decision:
-        now = self._clock()
+    def _current(self, tenant: int, quotas: Quotas, now: float) -> TokenBucket:
         is_known = self._quotas.get(tenant) is quotas and now < self._forget_at
-        bucket = self._buckets[tenant] if is_known else self.bucket(tenant, quotas, now)
+        return self._buckets[tenant] if is_known else self.bucket(tenant, quotas, now)
+
+    def ask(self, tenant: int, quotas: Quotas, operations: int) -> Decision | Later:
+        now = self._clock()
+        bucket = self._current(tenant, quotas, now)
         if bucket.take(operations, now):
             return None
+        if self.lenders is not None and self.routers > 1:
+            return self.lenders.borrow(tenant, quotas, operations)
         return Denied(RATE, quotas.rate, bucket.book_retry_after_s(operations, now))
+
+    def wait(self, tenant: int, operations: int, decided: Decided) -> None:
+        assert self.lenders is not None, "only a router that borrows defers decisions"
+        self.lenders.wait(tenant, operations, decided)
 
     def charge(self, tenant: int, quotas: Quotas, operations: int) -> None:
         now = self._clock()
-        self.bucket(tenant, quotas, now).charge(operations, now)
+        bucket = self._current(tenant, quotas, now)
+        bucket.charge(operations, now)
+        if bucket.tokens < 0 and self.lenders is not None:
+            self.lenders.overdrawn(tenant, quotas)
 
-    def rate_limit_status(self, tenant: int, quotas: Quotas) -> RateLimitStatus:
-        """Return the rate limit status for this router's share of the tenant's quota. The router admits no more than
-        that share."""
+    def share_status(self, tenant: int, quotas: Quotas) -> RateLimitStatus:
+        """Return the rate limit status for this router's equal share of the tenant's quota."""
         now = self._clock()
         bucket = self.bucket(tenant, quotas, now)
         reset_s = bucket.full_after_s(now)
         return RateLimitStatus(quotas.rate / self.routers, int(bucket.burst), max(int(bucket.tokens), 0), reset_s)
+
+    def rate_limit_status(self, tenant: int, quotas: Quotas) -> RateLimitStatus:
+        """Return the rate limit status for as much of the tenant's quota as this router can admit."""
+        own = self.share_status(tenant, quotas)
+        return own if self.lenders is None else self.lenders.rate_limit_status(tenant, quotas, own)
 
 
 BOOKED_S_MAX: Final = 5.0
@@ -335,12 +376,14 @@ class TokenBucket:
     ``rate`` is positive, ``burst`` is at least 1, and ``tokens`` never exceeds ``burst``.
     """
 
-    __slots__ = ("_at", "_booked_until", "burst", "rate", "tokens")
+    __slots__ = ("_at", "_booked_until", "burst", "rate", "taken", "tokens")
 
     def __init__(self, rate: float, burst: float, now: float) -> None:
         self.rate = rate
         self.burst = burst
         self.tokens = burst
+        self.taken = 0
+        """The number of operations that have been admitted or charged."""
         self._at = now
         self._booked_until = now
 
@@ -367,22 +410,25 @@ class TokenBucket:
         if self.tokens < _WHOLE:
             return False
         self.tokens -= operations
+        self.taken += operations
         return True
 
     def charge(self, operations: int, now: float) -> None:
         """Take tokens for operations that are never rejected. The bucket may be overdrawn, but by at most one burst."""
         self.refill(now)
         self.tokens = max(self.tokens - operations, min(self.tokens, -self.burst))
+        self.taken += operations
 
-    def book_retry_after_s(self, operations: int, now: float) -> float:
+    def book_retry_after_s(self, operations: int, now: float, borrowed_per_s: float = 0.0) -> float:
         """Reserve future tokens for rejected operations, and return the seconds until a retry would be admitted.
 
         The estimate assumes that all operations rejected earlier are retried on time.
         """
         self.refill(now)
-        free_at = now + max(1.0 - self.tokens, 0.0) / self.rate
+        rate = self.rate + borrowed_per_s
+        free_at = now + max(1.0 - self.tokens, 0.0) / rate
         booked = max(self._booked_until, free_at)
-        self._booked_until = min(booked + operations / self.rate, free_at + BOOKED_S_MAX)
+        self._booked_until = min(booked + operations / rate, free_at + BOOKED_S_MAX)
         return booked - now
 
     def full_after_s(self, now: float) -> float:

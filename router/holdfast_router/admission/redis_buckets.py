@@ -1,4 +1,4 @@
-"""Rate limits that all routers share through Redis. While Redis is unavailable, each router admits an equal share."""
+"""Rate limits that all routers share through Redis. While Redis is unavailable, the local limiter decides."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from redis.exceptions import AuthenticationError, RedisError, ResponseError, Try
 
 from holdfast.protocol.tenants import Quotas
 
-from .decision import Decided, Decision, Later, RateLimitStatus
+from .decision import LATER, Decided, Decision, Later, RateLimitStatus
 from .limiter import LocalLimiter
 from .rate_tokens import Granted, RateTokenCache, Row
 from .redis_script import RedisScript
@@ -60,6 +60,7 @@ class RedisBuckets:
         self._logged: set[str] = set()
         """The kinds of failure that have been logged since Redis last worked."""
         self.calls = 0
+        local.on_lent = self._lent
 
     def start(self) -> None:
         self._task = asyncio.create_task(self._run(), name="redis")
@@ -78,15 +79,15 @@ class RedisBuckets:
 
     def wait(self, tenant: int, operations: int, decided: Decided) -> None:
         """Wait for the decision on a batch after :meth:`ask` has returned :data:`LATER`."""
-        self._tokens.wait(tenant, operations, decided)
+        (self._tokens if self.shared else self._local).wait(tenant, operations, decided)
 
     def charge(self, tenant: int, quotas: Quotas, operations: int) -> None:
         (self._tokens if self.shared else self._local).charge(tenant, quotas, operations)
 
     def rate_limit_status(self, tenant: int, quotas: Quotas) -> RateLimitStatus:
-        status = self._local.rate_limit_status(tenant, quotas)
         if not self.shared:
-            return status
+            return self._local.rate_limit_status(tenant, quotas)
+        status = self._local.share_status(tenant, quotas)
         remaining = min(status.remaining * self._local.routers + max(self._tokens.cached(tenant), 0), quotas.burst)
         return RateLimitStatus(quotas.rate, quotas.burst, remaining, status.reset_s)
 
@@ -108,6 +109,11 @@ class RedisBuckets:
     def _learned(self, tenant: int, quotas: Quotas, tokens: float) -> None:
         now = self._clock()
         self._local.bucket(tenant, quotas, now).set(tokens / self._local.routers, now)
+
+    def _lent(self, tenant: int, quotas: Quotas, tokens: int) -> None:
+        """Take the tokens that a router without Redis has borrowed out of the shared bucket."""
+        if self.shared:
+            self._tokens.charge(tenant, quotas, tokens)
 
     # Redis calls.
 
@@ -195,7 +201,7 @@ class RedisBuckets:
             # Log each cause once, so that a second cause still appears after the first is fixed.
             self._logged.add(trouble)
             log.warning(
-                f"Redis {trouble}: until it does, tenants have this router's even share of their rates",
+                f"Redis {trouble}: until it does, this router shares rates through the nodes",
                 extra={"redis": self._script.address, "why": str(error) or f"no response within {ANSWER_S_MAX:g} s"},
             )
         self._decide_locally()
@@ -203,4 +209,8 @@ class RedisBuckets:
     def _decide_locally(self) -> None:
         self.shared = False
         for tenant, quotas, operations, decided in self._tokens.close():
-            decided(self._local.ask(tenant, quotas, operations))
+            decision = self._local.ask(tenant, quotas, operations)
+            if decision is LATER:
+                self._local.wait(tenant, operations, decided)
+            else:
+                decided(decision)
