@@ -160,15 +160,15 @@ class QuotaExceeded(Rejected):
 
     Attributes:
         which: The name of the quota or limit.
-        limit: The value of the limit. For a quota that is divided among the shard groups, this is the current share of
-            the group that rejected the request.
+        limit: The value of the limit. For a quota, this is the tenant's limit in the whole cluster. It is 0 if the
+            service did not report it.
     """
 
-    def __init__(self, which: str, limit: int, shared_out: bool = False) -> None:
-        share = f"the quota {which!r} is used up: this shard group's share of it is {limit}, and none is left elsewhere"
-        super().__init__(share if shared_out else f"{which} may be at most {limit}")
+    def __init__(self, which: str, limit: int | None, shared_out: bool = False) -> None:
+        used_up = f"the quota {which!r} is used up" + ("" if limit is None else f": the tenant's limit is {limit}")
+        super().__init__(used_up if shared_out or limit is None else f"{which} may be at most {limit}")
         self.which = which
-        self.limit = limit
+        self.limit = limit or 0
 
 
 class ClientClosed(Rejected):

@@ -76,7 +76,8 @@ def level_refusal(group: GroupClient, deadline_ms: float) -> HoldfastError | Non
 def refusal(status: int, detail: Any, name: str, wait_s: float | None) -> HoldfastError:
     """Return the exception for an acquire that was neither granted nor queued."""
     if status in _LIMITS:
-        return QuotaExceeded(_LIMITS[Status(status)], detail if isinstance(detail, int) else 0, status in SHARED_OUT)
+        limit = detail if isinstance(detail, int) else None
+        return QuotaExceeded(_LIMITS[Status(status)], limit, status in SHARED_OUT)
     match status:
         case Status.BUSY | Status.TIMED_OUT:
             return LockTimeout(name, wait_s)

@@ -48,6 +48,7 @@ from ..traces.tracer import Tracer
 from .connection import STALLED_OUTSTANDING_MAX, ClientConnection
 from .listener import Routes
 from .priority import is_vital, leases_of, only_withdraws_offers, results_of
+from .quota_limits import STATUSES_AT_MAX, find_quota_status, with_tenant_limits
 from .watches import Watches
 
 CLAIMED_NAMES_PER_OPERATION: Final = 16
@@ -449,7 +450,11 @@ class Requests:
             self._settle_budget(caller, batch, outcome.answers)
         if outcome.answers is not None:
             self._routes.learn(group, batch, caller, outcome.answers)
-            caller.connection.send(_ANSWERS, group, batch.request, outcome.answers)
+            answers = outcome.answers
+            if find_quota_status(answers, 0, STATUSES_AT_MAX + batch.operations):
+                tenant = self._directory.tenants.get(batch.tenant)
+                answers = answers if tenant is None else with_tenant_limits(answers, tenant.quotas)
+            caller.connection.send(_ANSWERS, group, batch.request, answers)
         elif outcome.refusal is not None:
             self._send_refusal(caller, group, batch, outcome.refusal)
         took_s = perf_counter() - batch.began_s

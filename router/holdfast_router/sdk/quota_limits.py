@@ -1,0 +1,27 @@
+"""Puts a tenant's own limits into the responses of a group, which knows only its share of each quota."""
+
+from __future__ import annotations
+
+import re
+from typing import Final
+
+from holdfast.protocol.frames import Status, decode_answers, encode
+from holdfast.protocol.tenants import Quotas
+
+_QUOTAS: Final[dict[int, str]] = {
+    Status.QUOTA_HELD: "held",
+    Status.QUOTA_WAITERS: "waiters",
+    Status.QUOTA_SESSIONS: "sessions",
+}
+find_quota_status: Final = re.compile(b"[%s]" % re.escape(bytes(_QUOTAS))).search
+"""Searches encoded responses for a byte that may be the status of an exhausted quota."""
+STATUSES_AT_MAX: Final = 4
+"""The largest offset of the statuses in encoded responses."""
+
+
+def with_tenant_limits(body: bytes, quotas: Quotas) -> bytes:
+    """Return encoded responses in which each rejection by a quota has the tenant's limit as its detail."""
+    answers = decode_answers(body)
+    limits = {at: getattr(quotas, _QUOTAS[status]) for at, status in enumerate(answers.statuses) if status in _QUOTAS}
+    answers.details.update(limits)
+    return encode(answers) if limits else body
