@@ -27,6 +27,7 @@ from holdfast.protocol.limits import (
     CONTENDED_SHOWN_MAX,
     HISTORY_MAX,
     LIST_PAGE_MAX,
+    QUOTA_MAX,
 )
 from holdfast.protocol.permissions import check_permission
 from holdfast.protocol.tenants import OPERATOR, PLANS, ApiKey, KeyRole, Plan, Principal, Quotas, Tenant
@@ -39,6 +40,8 @@ from .locks import LockAdmin
 from .usage import UsageAdmin
 
 FIRST_KEY: Final = "first"
+BURST_PER_RATE: Final = 2
+"""The ratio of burst to rate in every plan."""
 REQUESTS_MAX: Final = 1024
 """The limit on concurrent administrative requests per router. The operator's requests are exempt."""
 
@@ -147,8 +150,10 @@ class Administration:
         quotas, weight = request.quotas, request.weight
         if request.plan is not None:
             plan = _plan(request.plan)
-            quotas = {**msgspec.structs.asdict(plan.quotas), **quotas}
+            quotas = {**msgspec.structs.asdict(plan.quotas), **_with_burst(quotas)}
             weight = plan.weight if weight is None else weight
+        elif call.principal.tenant == OPERATOR and _has_default_burst(self._directory.named(request.tenant)):
+            quotas = _with_burst(quotas)
         action = changes.SetTenant(request.tenant, request.display, request.plan, weight, quotas)
         return await self._changed(action, call, request.version)
 
@@ -347,7 +352,22 @@ def _quotas(plan: Plan, named: dict[str, int]) -> Quotas:
     unknown = named.keys() - set(plan.quotas.__struct_fields__)
     if unknown:
         raise InvalidArgument(f"there is no quota {min(unknown)!r}: quotas are {', '.join(Quotas.__struct_fields__)}")
-    return msgspec.structs.replace(plan.quotas, **named)
+    return msgspec.structs.replace(plan.quotas, **_with_burst(named))
+
+
+def _with_burst(named: dict[str, int]) -> dict[str, int]:
+    """Add the default burst to quotas that have a rate but no burst."""
+    if "rate" not in named or "burst" in named:
+        return named
+    return {**named, "burst": min(BURST_PER_RATE * named["rate"], QUOTA_MAX)}
+
+
+def _has_default_burst(tenant: Tenant | None) -> bool:
+    """Return whether the tenant's burst is the default for its rate or, as in earlier releases, for its plan."""
+    if tenant is None:
+        return False
+    plan, quotas = PLANS.get(tenant.plan), tenant.quotas
+    return quotas.burst == BURST_PER_RATE * quotas.rate or (plan is not None and quotas.burst == plan.quotas.burst)
 
 
 def _now_ms() -> int:
