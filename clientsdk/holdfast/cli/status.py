@@ -1,4 +1,4 @@
-"""``holdfast status``: shows the state of every node, group and replica."""
+"""``holdfast status``: shows the state of every router, node, group and replica."""
 
 from __future__ import annotations
 
@@ -39,15 +39,16 @@ def status(
     ] = False,
     as_json: Json = False,
 ) -> int:
-    """Show nodes, groups and leaders.
+    """Show routers, nodes, groups and leaders.
 
     For each replica, this shows the role, leader, term, epoch, log position, lock counts and state digest. For each
     group, it shows leader changes and commit and apply times. For each server, it shows the state of the disk, event
     loop, clock and certificates. A tenant's key shows only the leaders and which nodes are up; the rest requires
     HOLDFAST_OPERATOR_KEY.
 
-    The exit code is 1 if a node does not respond, a group has no ready leader, or a replica lags or has diverged. A
-    slow disk or event loop, a wrong clock and a certificate that expires soon are warnings, and the exit code stays 0.
+    The exit code is 1 if a node or router does not respond, a group has no ready leader, or a replica lags or has
+    diverged. A slow disk or event loop, a wrong clock and a certificate that expires soon are warnings, and the exit
+    code stays 0.
     """
     found = credentials.find(rules=True)
     address, key = credentials.address_of(found), found.operator_key or found.api_key
@@ -82,7 +83,10 @@ def _print(cluster: ClusterStatus, *, details: bool) -> None:
     # Programs read piped output line by line, so never wrap it.
     console = Console(width=None if sys.stdout.isatty() else 200, markup=False, emoji=False)
     pid = f" (pid {cluster.router.pid})" if cluster.whole else ""
-    console.print(f"router {cluster.router.address}{pid}", highlight=False)
+    # The other routers share the first line, because scripts treat every line after the heading as a replica.
+    others = ", ".join(map(_router_summary, cluster.routers[1:]))
+    heading = f"router {cluster.router.address}{pid}{f'; other routers: {others}' if others else ''}"
+    console.print(heading, highlight=False, soft_wrap=True)
     rows = [(group, node) for node in cluster.nodes for group in node.groups]
     rows.sort(key=lambda row: (row[0].group, row[1].node))
     console.print(_table(COLUMNS, (_row(group, node, whole=cluster.whole) for group, node in rows)))
@@ -90,6 +94,11 @@ def _print(cluster: ClusterStatus, *, details: bool) -> None:
         console.print("", _table(TIMING_COLUMNS, _timing_rows(cluster)))
         console.print("", _table(SERVER_COLUMNS, _server_rows(cluster)))
         console.print("\nTimes are p50 / p99 of the latest measurements.", highlight=False)
+
+
+def _router_summary(router: RouterStatus) -> str:
+    state = f"pid {router.pid}" if router.reported else "no figures" if router.up else "down"
+    return f"{router.address or router.name} ({state})"
 
 
 def _table(columns: Sequence[str], rows: Iterable[Sequence[str]]) -> Table:
@@ -116,7 +125,9 @@ def _server_rows(cluster: ClusterStatus) -> Iterator[tuple[str, ...]]:
     for node in cluster.nodes:
         ahead = "-" if node.clock_ahead_s is None else f"{node.clock_ahead_s:+z.2f}"
         yield f"node {node.node}", _times(node.sync_ms), _times(node.loop_late_ms), ahead, _first_end(node)
-    yield "router", "-", _times(cluster.router.loop_late_ms), "-", _first_end(cluster.router)
+    for router in cluster.routers or [cluster.router]:
+        name = f"router {router.name}" if len(cluster.routers) > 1 else "router"
+        yield name, "-", _times(router.loop_late_ms), "-", _first_end(router)
 
 
 def _times(percentiles: Percentiles) -> str:

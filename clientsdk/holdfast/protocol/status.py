@@ -1,4 +1,4 @@
-"""The status of a router and of all nodes, as the router reports it."""
+"""The status of all routers and nodes, as one router reports it."""
 
 from __future__ import annotations
 
@@ -88,7 +88,7 @@ class AdmissionStatus(msgspec.Struct):
     """Whether rate limits are currently shared through Redis."""
     redis_calls: int = 0
     redis_fallbacks: int = 0
-    """The number of times that the router has fallen back to its equal share."""
+    """The number of times that the router has stopped using Redis because of a failure."""
 
 
 class RouterStatus(msgspec.Struct):
@@ -104,6 +104,14 @@ class RouterStatus(msgspec.Struct):
     certificate_errors: list[str] = []
     admission: AdmissionStatus | None = None
     """The router's admission counters, or None in a tenant's view."""
+    name: str = ""
+    """The router's host, and its port for SDKs if that is known. It is empty in a tenant's view."""
+    up: bool = True
+    """Whether the router is running. If not, it has failed within the last five minutes or does not respond."""
+    reported: bool = True
+    """Whether the router has reported its figures. If not, only ``name``, ``address`` and ``up`` are set."""
+    clients: int = 0
+    """The number of open SDK connections."""
 
 
 class ClusterStatus(msgspec.Struct):
@@ -115,6 +123,10 @@ class ClusterStatus(msgspec.Struct):
     """All nodes of the cluster."""
     whole: bool = False
     """Whether this is the operator's full view. In a tenant's view, the hidden fields are 0 or empty."""
+    routers: list[RouterStatus] = []
+    """All routers, beginning with the one that responded. The list is empty in a tenant's view."""
+    unlisted_routers: int = 0
+    """The number of routers that are missing from ``routers``, because the nodes run a release that lists none."""
 
     def leaders(self) -> dict[int, int]:
         """Return the ready leader's node number for each group. If two nodes claim to lead, the higher term wins."""

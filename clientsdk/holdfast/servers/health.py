@@ -23,8 +23,9 @@ ROUTER: Final = 0
 
 class Finding(msgspec.Struct, frozen=True):
     kind: Literal[
-        "down", "leaderless", "differs", "lost", "stuck", "lags", "link", "disk", "clock", "loop", "certificate"
-    ]
+        "down", "leaderless", "differs", "lost", "stuck", "lags", "link", "disk", "clock", "loop", "certificate",
+        "router", "partial",
+    ]  # fmt: skip
     text: str
     nodes: tuple[int, ...] = ()
     group: int | None = None
@@ -35,6 +36,9 @@ def find_troubles(cluster: ClusterStatus) -> Iterator[Finding]:
         if not node.up:
             at = f" at {node.address}" if node.address else ""
             yield Finding("down", f"node {node.node}{at} does not respond", (node.node,))
+    for router in cluster.routers:
+        if not router.up:
+            yield Finding("router", f"router {router.name} does not respond")
     replicas = replicas_of(cluster)
     # The router also knows about groups in which no replica responds.
     groups = {group for group, _ in replicas} | set(map(int, cluster.router.leaders))
@@ -77,9 +81,16 @@ def find_warnings(cluster: ClusterStatus) -> Iterator[Finding]:
             yield Finding("clock", f"{name} has a wrong clock: {node.clock_ahead_s:+.1f} s from most nodes", where)
         yield from _server_warnings(name, where, node)
     yield from _server_warnings("the router", (ROUTER,), cluster.router)
+    if cluster.unlisted_routers:
+        text = f"the nodes run an earlier release, so other routers are not shown ({cluster.unlisted_routers} running)"
+        yield Finding("partial", text)
+    for router in cluster.routers[1:]:
+        if router.up and not router.reported:
+            yield Finding("partial", f"router {router.name} runs an earlier release, so its figures are missing")
+        yield from _server_warnings(f"router {router.name}", (), router)
 
 
-def _server_warnings(name: str, where: tuple[int], server: NodeStatus | RouterStatus) -> Iterator[Finding]:
+def _server_warnings(name: str, where: tuple[int, ...], server: NodeStatus | RouterStatus) -> Iterator[Finding]:
     if server.loop_late_ms and (late_ms := server.loop_late_ms[1]) > SLOW_LOOP_MS:
         yield Finding("loop", f"{name} has a slow event loop: it runs {late_ms:.0f} ms late (p99)", where)
     for error in server.certificate_errors:
