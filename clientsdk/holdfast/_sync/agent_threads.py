@@ -31,6 +31,7 @@ from holdfast.core.agent import AgentCore
 from holdfast.core.agent_hold import AgentHold
 from holdfast.core.agent_pool import Connection, Step
 from holdfast.core.client import LOOK_MS
+from holdfast.core.throttle_log import ThrottleLog
 from holdfast.errors import HoldfastError
 from holdfast.protocol.agent import Lost
 from holdfast.protocol.frames import Kind, Options, encode
@@ -102,6 +103,7 @@ class AgentLink:
         hello = Hello(PROTOCOL_VERSION, Role.PROCESS, api_key, identity=secrets.token_hex(16), agent="holdfast-python")
         this_process()
         notice_end()
+        self._throttle_log = ThrottleLog(boottime_ms, self.log)
         self.core = AgentCore(self, encode(hello), timeout_s * 1000, clock=boottime_ms, wall=wall_ms, process=PROCESS)
         self.core.on_connection = self._tell_listeners
         self.reporter = reporter_of(telemetry, boottime_ms, self.log)
@@ -143,7 +145,7 @@ class AgentLink:
                 self._timing.release()
 
     async def dial(self, limit_ms: float, on_lost: Callable[[Lost], None]) -> Connection:
-        connection = AgentConnection(self.path, limit_ms / 1000, on_lost)
+        connection = AgentConnection(self.path, limit_ms / 1000, on_lost, self._throttle_log.note)
         self._connections.add(connection)
         return connection
 

@@ -15,7 +15,7 @@ from holdfast.core.agent_refusals import error_of
 from holdfast.core.runtime import REQUEST_MAX
 from holdfast.errors import HoldfastError
 from holdfast.protocol.agent import AgentMsg, Lost, decode_lock_refusal, decode_lost
-from holdfast.protocol.messages import Msg
+from holdfast.protocol.messages import Msg, Refusal
 from holdfast.protocol.stream import HEADER_BYTES, Splitter, open_socket, pack
 
 SILENCE_S: Final = 4.0
@@ -29,19 +29,27 @@ _HEADER: Final = struct.Struct("<IBHI")
 _USUAL: Final = (int(AgentMsg.HELD), int(AgentMsg.DONE))
 _DONTWAIT: Final = int(socket.MSG_DONTWAIT)
 _LOST: Final = int(AgentMsg.LOST)
+_THROTTLED: Final = int(AgentMsg.THROTTLED)
 _REFUSED: Final = int(Msg.REFUSED)
 
 
 class AgentConnection:
     """A :class:`holdfast.core.agent_pool.Connection` whose coroutines block the calling thread and never suspend."""
 
-    def __init__(self, path: str, limit_s: float, on_lost: Callable[[Lost], None]) -> None:
+    def __init__(
+        self,
+        path: str,
+        limit_s: float,
+        on_lost: Callable[[Lost], None],
+        on_throttled: Callable[[Refusal], None] = lambda refusal: None,
+    ) -> None:
         self._stream = open_socket(path, 0, limit_s)
         self._stream.setblocking(True)
         self._readable = select.poll()
         self._readable.register(self._stream, select.POLLIN)
         self._splitter = Splitter()
         self._on_lost = on_lost
+        self._on_throttled = on_throttled
         self._number = 0
         self.has_sent = False
         self.used_ms = 0.0
@@ -102,6 +110,8 @@ class AgentConnection:
                 self.calm += 1
             if kind == _LOST:
                 self._on_lost(decode_lost(body or b""))
+            elif kind == _THROTTLED:
+                self._on_throttled(decode_lock_refusal(body or b""))
             elif request == number:
                 answer = kind, body or b""
         self.calm += self._splitter.unfinished

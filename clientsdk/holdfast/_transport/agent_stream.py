@@ -15,7 +15,7 @@ from holdfast.core.agent_refusals import error_of
 from holdfast.core.runtime import REQUEST_MAX
 from holdfast.errors import HoldfastError
 from holdfast.protocol.agent import AgentMsg, Lost, decode_lock_refusal, decode_lost
-from holdfast.protocol.messages import Msg
+from holdfast.protocol.messages import Msg, Refusal
 from holdfast.protocol.stream import Splitter, pack
 
 UNSENT_BYTES_MAX: Final = 16 << 20
@@ -28,6 +28,7 @@ CHECK_MS: Final = 500.0
 _RECEIVED_BYTES: Final = 65_536
 _GREETINGS: Final = (int(Msg.HELLO), int(AgentMsg.LISTEN))
 _LOST: Final = int(AgentMsg.LOST)
+_THROTTLED: Final = int(AgentMsg.THROTTLED)
 _REFUSED: Final = int(Msg.REFUSED)
 
 
@@ -46,9 +47,16 @@ def connect(path: str) -> socket.socket:
 class AgentStream:
     """The socket and its pending requests. A request's step is resumed with the response, or with an ``OSError``."""
 
-    def __init__(self, loop: asyncio.AbstractEventLoop, path: str, on_lost: Callable[[Lost], None]) -> None:
+    def __init__(
+        self,
+        loop: asyncio.AbstractEventLoop,
+        path: str,
+        on_lost: Callable[[Lost], None],
+        on_throttled: Callable[[Refusal], None] = lambda refusal: None,
+    ) -> None:
         self._loop = loop
         self._on_lost = on_lost
+        self._on_throttled = on_throttled
         self._socket = connect(path)
         self._splitter = Splitter()
         self._number = 0
@@ -144,6 +152,8 @@ class AgentStream:
             for kind, _, number, body in self._splitter.feed(data):
                 if kind == _LOST:
                     self._on_lost(decode_lost(body or b""))
+                elif kind == _THROTTLED:
+                    self._on_throttled(decode_lock_refusal(body or b""))
                 elif number in self._pending:
                     response = error_of(decode_lock_refusal(body or b"")) if kind == _REFUSED else body or b""
                     self._pending.pop(number)[0].resume(response)

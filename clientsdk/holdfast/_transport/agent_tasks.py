@@ -214,7 +214,7 @@ class AgentTasks:
         if self._stream is None or not self._stream.is_open:
             self._link._check_confinement()
             self.core.pool.close_idle()
-            self._stream = AgentStream(self._link.loop, self.path, on_lost)
+            self._stream = AgentStream(self._link.loop, self.path, on_lost, self._link.throttle_log.note)
         return Lane(self._stream)
 
     async def pause(self, delay_ms: float) -> None:

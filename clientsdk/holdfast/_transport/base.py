@@ -20,6 +20,7 @@ from holdfast.core.client import ClientCore
 from holdfast.core.lease import GroupClient
 from holdfast.core.lock import Hold
 from holdfast.core.runtime import Waiter, fail, settle
+from holdfast.core.throttle_log import ThrottleLog
 from holdfast.core.trace import TraceContext
 from holdfast.errors import (
     ClientClosed,
@@ -94,6 +95,8 @@ class Connector:
         self._hello = encode(Hello(PROTOCOL_VERSION, Role.CLIENT, key=api_key, agent="holdfast-python"))
         # Only one task or thread at a time may use ``core`` and the methods that it calls.
         self.core = ClientCore(self, clock_ms, timeout_s * 1000, self.rng, wall)
+        self.throttle_log = ThrottleLog(clock_ms, self.log)
+        self.core.on_throttled.append(self.throttle_log.note)
         # This text is reported if the caller's timeout expires during the first connection attempt.
         self.core.trouble = "{}:{}: {}".format(*self._hosts[0], self._why(TimeoutError()))
         self._refusal: HoldfastError | None = None

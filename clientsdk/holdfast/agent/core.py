@@ -6,6 +6,7 @@ This module does no I/O. It takes messages, process exits and time as input, and
 from __future__ import annotations
 
 from collections.abc import Callable, Hashable, Sequence
+from functools import partial
 from itertools import chain
 from math import inf
 from operator import attrgetter
@@ -55,7 +56,7 @@ from holdfast.protocol.limits import (
     TTL_MS_MIN,
     WAIT_MS_MAX,
 )
-from holdfast.protocol.messages import Msg
+from holdfast.protocol.messages import Msg, Refusal
 from holdfast.protocol.names import check_name
 
 from .key_client import Outlet, Reply, Upstream
@@ -74,6 +75,11 @@ CLAIM_WAIT_MS: Final = 250.0
 """How long a CLAIM with the ``partial`` flag waits for the service before the agent responds to it."""
 SWEEP_MS: Final = 1_000.0
 """The interval at which :meth:`Agent.sweep` must be called."""
+
+THROTTLED_SCAN_MS: Final = 100.0
+"""The minimum interval between two searches for the processes whose requests are throttled."""
+THROTTLED_AGAIN_MS: Final = 10_000.0
+"""The minimum interval between two THROTTLED messages to one process."""
 
 _DONE: Final = int(AgentMsg.DONE)
 _QUIET_RELEASE: Final = int(AgentMsg.QUIET_RELEASE)
@@ -165,6 +171,8 @@ class Process(Holder):
         self.predecessors: list[Process] = []
         """The earlier clients with the same process id that still held locks when this client connected."""
         self._reconnects = False
+        self._hears_throttling = False
+        self._throttled_ms = -inf
         self.outlets: dict[Outlet, None] = {}
         self._asked_by_group = PendingByGroup()
         self._cancelled: dict[int, None] = {}
@@ -291,6 +299,7 @@ class Process(Holder):
             [(outlets.index(outlet), number) for outlet, number in self.listeners.items()],
             self.hands_over,
             self._reconnects,
+            self._hears_throttling,
         )
 
     def resume(self, saved: SavedProcess, outlets: list[Outlet], upstreams: Sequence[Upstream] = ()) -> None:
@@ -299,6 +308,7 @@ class Process(Holder):
         self.listeners = {outlets[at]: number for at, number in saved.listeners}
         self._cancelled = dict.fromkeys(saved.cancelled)
         self.deserted_ms, self.hands_over, self._reconnects = saved.deserted_ms, saved.hands_over, saved.reconnects
+        self._hears_throttling = saved.throttling
         for own in saved.own:
             lock = OwnLock.resume(self, self.upstream if own.key is None else upstreams[own.key], own, outlets)
             if lock.token:
@@ -442,6 +452,7 @@ class Process(Holder):
         if body:
             asked = decode_listen(body)
             self.hands_over, self._reconnects = asked.hands_over, asked.reconnects
+            self._hears_throttling = asked.throttling
             if asked.quiet and reply.outlet not in self.quiet and (attend := self._agent.attend_of(reply.outlet)):
                 self.quiet[reply.outlet] = QuietGrants(attend)
         reply.outlet.send(_DONE, 0, reply.number, b"")
@@ -451,6 +462,17 @@ class Process(Holder):
                 loss = lock.loss()
                 lost = Lost(lock.name, lock.token, int(loss.reason), loss.text)
                 reply.outlet.send(AgentMsg.LOST, 0, reply.number, encode(lost))
+
+    def note_throttled(self, refusal: Refusal, reading: set[Outlet], now_ms: float) -> None:
+        """Send THROTTLED if the process waits for an acquire, or for a read on one of the connections ``reading``."""
+        if not self._hears_throttling or now_ms < self._throttled_ms + THROTTLED_AGAIN_MS:
+            return
+        waiting = [lock.reply.outlet for lock in self.asked.values()] or [
+            outlet for outlet in self.outlets if outlet in reading
+        ]
+        if waiting:
+            self._throttled_ms = now_ms
+            waiting[-1].send(AgentMsg.THROTTLED, 0, 0, encode(refusal))
 
     def _reclaim(self, reply: Reply, body: bytes) -> None:
         claim = decode_claim(body)
@@ -501,10 +523,22 @@ class Agent:
 
         ``end_is_seen`` says whether the server can detect the exit of the process and call :meth:`Process.ended`.
         """
+        if not upstream.is_observed:
+            upstream.is_observed = True
+            upstream.core.on_throttled.append(partial(self._note_throttled, upstream))
         found = self.processes.get(key)
         if found is None:
             found = self.processes[key] = Process(self, key, upstream, end_is_seen=end_is_seen)
         return found
+
+    def _note_throttled(self, upstream: Upstream, refusal: Refusal) -> None:
+        now_ms = upstream.core.clock()
+        if now_ms >= upstream.scanned_ms + THROTTLED_SCAN_MS:
+            upstream.scanned_ms = now_ms
+            reading = {reply.outlet for reply in upstream.reads}
+            for process in [*self.processes.values()]:
+                if process.upstream is upstream:
+                    process.note_throttled(refusal, reading, now_ms)
 
     def forget(self, process: Process) -> None:
         if self.processes.get(process.key) is process:

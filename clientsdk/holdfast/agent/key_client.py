@@ -6,6 +6,7 @@ from collections import Counter
 from copy import copy
 from dataclasses import dataclass
 from functools import partial
+from math import inf
 from typing import Final, Protocol
 
 from holdfast._client.negative_cache import NegativeCache
@@ -71,6 +72,10 @@ class Upstream:
         """Event counts for metrics. A key is the metric name, optionally followed by a dot and a label value."""
         self._answered_ms = 0.0
         self._alone = False
+        self.scanned_ms = -inf
+        """The last time at which the agent looked for processes whose requests are throttled."""
+        self.is_observed = False
+        """Whether the agent receives this client's rejections by rate limits."""
 
     def counts(self) -> dict[str, int]:
         """Return the operation counts since the agent started."""

@@ -59,6 +59,7 @@ class SavedProcess(Struct, array_like=True):
     """The connection index and request number of each LISTEN."""
     hands_over: bool = False
     reconnects: bool = False
+    throttling: bool = False
 
 
 class SavedConnection(Struct, array_like=True):

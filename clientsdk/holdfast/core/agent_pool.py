@@ -24,8 +24,8 @@ IDLE_MS: Final = 10_000.0
 """The idle time after which a connection is closed, unless it is the only one."""
 LISTEN_AGAIN_MS: Final = 250.0
 """The minimum time between two repeated requests for quiet grants, which an agent before 0.5 never accepts."""
-_LISTEN: Final = encode(Listen(hands_over=True, reconnects=True))
-_LISTEN_QUIETLY: Final = encode(Listen(hands_over=True, reconnects=True, quiet=True))
+_LISTEN: Final = encode(Listen(hands_over=True, reconnects=True, throttling=True))
+_LISTEN_QUIETLY: Final = encode(Listen(hands_over=True, reconnects=True, quiet=True, throttling=True))
 
 Step = Coroutine[Any, Any, None]
 

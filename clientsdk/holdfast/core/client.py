@@ -11,6 +11,7 @@ from random import Random
 from typing import Final, Protocol
 
 from holdfast.errors import ClientClosed, HoldfastError, Unavailable
+from holdfast.protocol.errors import Code
 from holdfast.protocol.frames import Kind, Options, Reason, decode_events
 from holdfast.protocol.limits import SLOTS
 from holdfast.protocol.messages import Msg, SlotTable, decode_refusal, decode_roles, decode_table
@@ -363,6 +364,9 @@ class ClientCore(Runtime):
 
     def _refused(self, request: int, body: bytes) -> None:
         refusal = decode_refusal(body)
+        if refusal.code == Code.THROTTLED:
+            for callback in self.on_throttled:
+                callback(refusal)
         receiver = self._requests.pop(request, None) or self._watching.pop(request, None)
         if receiver is not None:
             receiver.refused(request, refusal)

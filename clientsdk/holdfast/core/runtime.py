@@ -91,6 +91,8 @@ class Runtime:
         """The most recent connection problem or rejection, for use in error messages."""
         self.on_retry: Callable[[str, int], None] | None = None
         """A callback that receives the reason for a retry and the number of retried operations."""
+        self.on_throttled: list[Callable[[Refusal], None]] = []
+        """The callbacks that receive each rejection by a rate limit."""
         self.vouched = False
         """Whether the callers are known to own the sessions that they name.
 

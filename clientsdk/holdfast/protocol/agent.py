@@ -62,6 +62,8 @@ class AgentMsg(enum.IntEnum):
     response. If the connection has received any other message by the time this one is sent, a RELEASE must follow."""
     ATTEND = 46
     """Agent to process, without a request; the body is empty. The grants on this connection are no longer quiet."""
+    THROTTLED = 47
+    """Agent to process, without a request: the :class:`LockRefusal` with which the service is delaying requests."""
 
 
 class Acquire(Struct, array_like=True, gc=False):
@@ -137,6 +139,8 @@ class Listen(Struct, array_like=True, gc=False):
     """Whether the process will reconnect before its locks expire if its connections are closed."""
     quiet: bool = False
     """Whether the process asks for quiet grants on this connection. The request lasts until the agent reloads."""
+    throttling: bool = False
+    """Whether the process asks for THROTTLED messages."""
 
 
 class Lost(Struct, array_like=True, gc=False):

@@ -1,0 +1,81 @@
+"""Tests what a program learns about its quotas, with and without an agent: the limit in errors, and the log."""
+
+import asyncio
+import contextlib
+import itertools
+import json
+import urllib.error
+import urllib.request
+
+import pytest
+
+import holdfast
+import holdfast.admin
+import holdfast.sync
+from tests.support.polling import until
+
+NUMBERS = itertools.count()
+
+
+@pytest.fixture
+async def operator(service):
+    async with holdfast.admin.connect(service.url, service.operator_key) as admin:
+        yield admin
+
+
+async def key_with(operator, **quotas):
+    return (await operator.create_tenant(f"feedback-{next(NUMBERS)}", **quotas)).api_key
+
+
+@pytest.fixture(params=["direct", pytest.param("agent", marks=pytest.mark.long)])
+def url(request, service):
+    return service.url if request.param == "direct" else f"holdfast+unix://{request.getfixturevalue('agent').path}"
+
+
+@pytest.mark.parametrize("threads", [False, True])
+async def test_throttled_client_logs_one_warning(operator, url, threads, caplog):
+    key = await key_with(operator, rate=40, burst=1)
+
+    def warnings():
+        return [record.getMessage() for record in caplog.records if "throttled" in record.getMessage()]
+
+    def in_thread():
+        with holdfast.sync.connect(url, key) as client:
+            for number in range(8):
+                with client.lock(f"lock-{number}"):
+                    pass
+
+    if threads:
+        await asyncio.to_thread(in_thread)
+    else:
+        async with holdfast.connect(url, key) as client:
+            for number in range(8):
+                async with client.lock(f"lock-{number}"):
+                    pass
+    await until(warnings)
+    (warning,) = warnings()
+    assert "quota 'rate' (40 operations per second)" in warning
+
+
+@pytest.mark.long
+async def test_quota_error_names_the_limit_of_the_tenant(service, operator, url):
+    key = await key_with(operator, held=10)
+    async with holdfast.connect(url, key) as client, contextlib.AsyncExitStack() as stack:
+        with pytest.raises(holdfast.QuotaExceeded, match="the tenant's limit is 10") as caught:
+            for number in range(11):
+                await stack.enter_async_context(client.lock(f"lock-{number}"))
+        assert (caught.value.which, caught.value.limit) == ("held", 10)
+
+        headers = {"Authorization": f"Bearer {key}", "Content-Type": "application/json"}
+        request = urllib.request.Request(f"{service.http_url}/v1/locks/more/acquire", b"{}", headers)
+        with pytest.raises(urllib.error.HTTPError) as refused:
+            await asyncio.to_thread(urllib.request.urlopen, request)
+        with refused.value as response:
+            assert json.load(response)["limit"] == 10
+
+
+async def test_burst_follows_the_rate_unless_it_was_chosen(operator):
+    assert (await operator.create_tenant("bursts", rate=20)).tenant.quotas["burst"] == 40
+    changes = [{"rate": 5000}, {"held": 3}, {"rate": 30, "burst": 7}, {"rate": 50}, {"plan": "free", "rate": 8}]
+    bursts = [(await operator.set_tenant("bursts", **change)).quotas["burst"] for change in changes]
+    assert bursts == [10_000, 10_000, 7, 7, 16]
