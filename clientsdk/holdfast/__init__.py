@@ -59,6 +59,7 @@ from holdfast.errors import (
     VersionMismatch,
 )
 from holdfast.protocol.frames import Reason
+from holdfast.protocol.process_info import ProcessInfo
 
 __all__ = [
     "connect",
@@ -77,6 +78,7 @@ __all__ = [
     "HolderInfo",
     "MarkInfo",
     "SessionInfo",
+    "ProcessInfo",
     "Reason",
     "Signal",
     "Connecting",

@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from holdfast.protocol.frames import HolderView, LockView, MarkKind, Mode, Reason, SessionView
+from holdfast.protocol.process_info import ProcessInfo, unpack_process
 
 
 @dataclass(frozen=True, slots=True)
@@ -26,6 +27,8 @@ class HolderInfo:
         tree: Whether the lock also excludes the tree locks above and below its name.
         key: The id of the API key that acquired the lock. It is empty in a cluster below level 4.
         address: The network address from which the lock was acquired. It is empty in a cluster below level 4.
+        process: The holder's host, process id and program. It is ``None`` if the holder has withheld them, and in a
+            cluster below level 5.
     """
 
     token: int
@@ -42,6 +45,7 @@ class HolderInfo:
     tree: bool = False
     key: str = ""
     address: str = ""
+    process: ProcessInfo | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -99,6 +103,7 @@ class SessionInfo:
         held: The number of locks that the session holds in this group.
         waiting: The number of locks that the session waits for in this group.
         metadata: The metadata with which the session was created.
+        process: The host, process id and program that created the session, or ``None`` as for a holder.
     """
 
     id: str
@@ -108,6 +113,7 @@ class SessionInfo:
     held: int
     waiting: int
     metadata: bytes
+    process: ProcessInfo | None = None
 
 
 def lock_info(view: LockView) -> LockInfo:
@@ -135,10 +141,12 @@ def _holder(view: HolderView) -> HolderInfo:
         tree=view.tree,
         key=key,
         address=address,
+        process=unpack_process(view.process),
     )
 
 
 def session_info(group: int, view: SessionView) -> SessionInfo:
     return SessionInfo(
-        view.session.hex(), group, view.ttl_ms / 1000, view.remaining_ms / 1000, view.held, view.waiting, view.metadata
-    )
+        view.session.hex(), group, view.ttl_ms / 1000, view.remaining_ms / 1000, view.held, view.waiting, view.metadata,
+        unpack_process(view.process),
+    )  # fmt: skip

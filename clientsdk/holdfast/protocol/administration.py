@@ -6,7 +6,7 @@ Requests that are written unchanged to the meta group's log are defined in ``cha
 
 from __future__ import annotations
 
-from typing import Annotated, Any
+from typing import Annotated, Any, Literal
 
 import msgspec
 from msgspec import Meta, Struct
@@ -14,6 +14,7 @@ from msgspec import Meta, Struct
 from .changes import DeleteTenant, ResumeTenant, RevokeKey, SuspendTenant
 from .frames import decoder
 from .limits import TOKEN_MAX
+from .process_info import ProcessInfo
 from .redact import redacted
 from .tenants import DEFAULT_PLAN, ApiKey, KeyRole, Tenant
 
@@ -74,13 +75,20 @@ class RotateKey(Struct, frozen=True, tag="key.rotate", forbid_unknown_fields=Tru
     key: str
 
 
-class ListLocks(Struct, frozen=True, tag="lock.list", forbid_unknown_fields=True):
+class ListLocks(Struct, frozen=True, tag="lock.list", forbid_unknown_fields=True, omit_defaults=True):
     """List the locks in use whose names start with ``prefix``. Returns :class:`LockList`."""
 
     tenant: str = ""
     prefix: str = ""
     cursor: str = ""
     limit: Whole = 100
+    order: Annotated[
+        Literal["", "name", "age"],
+        Meta(
+            description="Sort the whole list by name, or list the held locks with the oldest first. Each lock then "
+            "shows only its oldest holder. Without an order, listing all locks is cheaper.",
+        ),
+    ] = ""
 
 
 class ShowLock(Struct, frozen=True, tag="lock.show", forbid_unknown_fields=True):
@@ -102,12 +110,19 @@ class BreakLock(Struct, frozen=True, tag="lock.break", forbid_unknown_fields=Tru
     resource."""
 
 
-class ListSessions(Struct, frozen=True, tag="session.list", forbid_unknown_fields=True):
+class ListSessions(Struct, frozen=True, tag="session.list", forbid_unknown_fields=True, omit_defaults=True):
     """List the sessions of a tenant. Returns :class:`SessionList`."""
 
     tenant: str = ""
     cursor: str = ""
     limit: Whole = 100
+    order: Annotated[
+        Literal["", "id"],
+        Meta(
+            description="Sort the whole list by session id. `limit` then counts sessions, a page has all parts of its "
+            "sessions, and `cursor` is the session id after which the page starts.",
+        ),
+    ] = ""
 
 
 class UpgradeCluster(Struct, frozen=True, tag="cluster.upgrade", forbid_unknown_fields=True):
@@ -361,6 +376,8 @@ class HolderDetail(Struct, frozen=True):
     """The network address of the holder. Empty below level 4."""
     metadata_base64: str = ""
     """The metadata in base64, if it is not valid UTF-8. ``metadata`` is then empty."""
+    process: ProcessInfo | None = None
+    """The holder's host, process id and program, unless it has withheld them. Missing below level 5."""
 
 
 class MarkDetail(Struct, frozen=True):
@@ -418,6 +435,8 @@ class WaiterDetail(Struct, frozen=True):
     """The network address of the waiter."""
     metadata_base64: str = ""
     """The metadata in base64, if it is not valid UTF-8. ``metadata`` is then empty."""
+    process: ProcessInfo | None = None
+    """The waiter's host, process id and program, unless it has withheld them. Missing below level 5."""
 
 
 class PastHoldDetail(Struct, frozen=True):
@@ -447,6 +466,12 @@ class PastHoldDetail(Struct, frozen=True):
     """The name of that key, or empty if the key has been revoked."""
     address: str
     """The network address of the holder."""
+    metadata: str = ""
+    """The metadata that the holder had when the hold ended. Empty below level 5."""
+    metadata_base64: str = ""
+    """The metadata in base64, if it is not valid UTF-8. ``metadata`` is then empty."""
+    process: ProcessInfo | None = None
+    """The holder's host, process id and program, unless it has withheld them. Missing below level 5."""
 
 
 class LockHistory(Struct, frozen=True):
@@ -493,6 +518,8 @@ class LockList(Struct, frozen=True):
 
     locks: list[LockDetail]
     cursor: str
+    incomplete_groups: list[int] = []
+    """The groups that a sorted list could not read completely. Locks of theirs may be missing from the page."""
 
 
 class SessionDetail(Struct, frozen=True):
@@ -514,6 +541,8 @@ class SessionDetail(Struct, frozen=True):
     """The metadata that the session's owner supplied."""
     metadata_base64: str = ""
     """The metadata in base64, if it is not valid UTF-8. ``metadata`` is then empty."""
+    process: ProcessInfo | None = None
+    """The owner's host, process id and program, unless it has withheld them. Missing below level 5."""
 
 
 class SessionList(Struct, frozen=True):
@@ -521,6 +550,8 @@ class SessionList(Struct, frozen=True):
 
     sessions: list[SessionDetail]
     cursor: str
+    incomplete_groups: list[int] = []
+    """The groups that a sorted list could not read. Their parts are missing from the page."""
 
 
 class AuditList(Struct, frozen=True):

@@ -179,6 +179,13 @@ on, ``SDK_HELD + n`` also allows the hold to be delegated with ``n`` tokens.
 BELIEVED: Final = SDK_HELD
 """The name of ``SDK_HELD`` in earlier releases."""
 
+PROCESS_SHIFT: Final = 32
+"""The position of a process number in the token column of an ACQUIRE (level 5 and up).
+
+A client that acts for many processes sends each description once, in ``Options.change`` beside a number of its choice.
+Later acquires carry only that number.
+"""
+
 LEFT: Final = 2
 """A flag in the lease column of a SETTLE, meaning that this client gives up the hold but its user still relies on it.
 
@@ -232,8 +239,9 @@ class Options(Struct, array_like=True, gc=False, forbid_unknown_fields=True):
     quota_share: QuotaShare | None = None
     change: bytes = b""
     """An extra payload. For CHANGE it is an encoded :class:`holdfast.protocol.changes.Change`, for REPORT the encoded
-    report, for AUDIT an optional :class:`holdfast.protocol.changes.AuditFilter`, and for an ACQUIRE in an
-    ``EACH_CALLER`` batch the caller."""
+    report, for AUDIT an optional :class:`holdfast.protocol.changes.AuditFilter`, for LIST an optional :class:`Ranking`,
+    and in an ``EACH_CALLER`` batch the caller. From level 5 on, it is a packed ``ProcessInfo`` for REGISTER, and for
+    the ACQUIRE, SETTLE and KEEPALIVE of other batches."""
     request: bytes = b""
     """The optional request id of an ACQUIRE: 16 bytes that are the same in every copy, whichever client sends it."""
 
@@ -273,6 +281,9 @@ EACH_CALLER: Final = "*"
 
 Each acquire in such a batch names its real caller in ``Options.change``.
 """
+
+PROCESS_MARK: Final = "\n"
+"""The separator between a caller and its packed ``ProcessInfo`` (level 5 and up)."""
 
 
 class StampedRaw(Struct, array_like=True, gc=False):
@@ -338,6 +349,8 @@ class HolderView(Struct, array_like=True, gc=False):
     caller: str = ""
     """The caller in the format of :class:`Attributed`, or empty if unknown."""
     tree: bool = False
+    process: str = ""
+    """The packed :class:`holdfast.protocol.process_info.ProcessInfo`, or empty if unknown or withheld."""
 
 
 class WaiterView(Struct, array_like=True, gc=False):
@@ -349,6 +362,7 @@ class WaiterView(Struct, array_like=True, gc=False):
     waited_ms: int
     caller: str
     tree: bool
+    process: str = ""
 
 
 class MarkView(Struct, array_like=True, gc=False):
@@ -373,6 +387,8 @@ class PastHold(Struct, array_like=True, gc=False):
     text: str
     delegated: bool
     """Whether an agent held the lock, in which case it may have granted it to many processes."""
+    metadata: bytes = b""
+    process: str = ""
 
 
 class LockView(Struct, array_like=True, gc=False):
@@ -426,10 +442,25 @@ class Totals(Struct, array_like=True, gc=False):
 
 
 class LockPage(Struct, array_like=True, gc=False):
-    """The result of LIST: the group's locks under the prefix, sorted by name. ``cursor`` is empty on the last page."""
+    """The result of LIST: the group's locks under the prefix, by slot and name. The last page has no ``cursor``."""
 
     locks: list[LockView]
     cursor: str
+    clock_ms: int | None = None
+    """The group clock, if the group has applied a :class:`Ranking`. Nodes of release 0.4.0 ignore rankings."""
+
+
+class Ranking(Struct, array_like=True, frozen=True, gc=False):
+    """A request that a LIST return only the first ``count`` locks that it scans, each with its oldest holder.
+
+    Only locks whose rank lies strictly between ``after`` and ``before`` count. A rank is the lock name or, with
+    ``by_age``, the time on the group clock and the token of the lock's oldest grant.
+    """
+
+    count: int
+    by_age: bool = False
+    after: str | tuple[int, int] | None = None
+    before: str | tuple[int, int] | None = None
 
 
 class HeldRow(Struct, array_like=True, gc=False):
@@ -494,6 +525,7 @@ class SessionView(Struct, array_like=True, gc=False):
     held: int
     waiting: int
     metadata: bytes
+    process: str = ""
 
 
 class SessionPage(Struct, array_like=True, gc=False):

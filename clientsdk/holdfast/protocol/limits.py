@@ -72,6 +72,8 @@ CONTENTION_MS: Final = 60_000
 """The time for which a replica remembers a tenant's waits and failed tries, up to ``CONTENTION_MAX`` of them."""
 CONTENDED_SHOWN_MAX: Final = 100
 CALLER_CHARS_MAX: Final = 128
+PROCESSES_PER_CLIENT_MAX: Final = 1024
+"""The most process descriptions that a group remembers by number for a client that acts for many processes."""
 
 PERMITS_MAX: Final = 1_000_000
 REENTRANCY_MAX: Final = 1_000_000

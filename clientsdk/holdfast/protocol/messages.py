@@ -106,6 +106,8 @@ class Hello(Struct, array_like=True):
     """The oldest and newest level that the sending server supports (``holdfast.protocol.levels``)."""
     wall_ms: int = 0
     """The sending node's wall clock in Unix milliseconds, or 0 if not reported."""
+    process: bytes = b""
+    """A client's packed :class:`holdfast.protocol.process_info.ProcessInfo`."""
 
     def __repr__(self) -> str:
         return redacted(self, "key")

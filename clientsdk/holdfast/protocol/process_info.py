@@ -95,15 +95,11 @@ def _program() -> str:
     module = getattr(getattr(sys.modules.get("__main__"), "__spec__", None), "name", "__main__")
     if isinstance(module, str) and module != "__main__":
         return module.removesuffix(".__main__")
-    script = next(iter(getattr(sys, "argv", ())), "")
+    script = str(next(iter(getattr(sys, "argv", ())), ""))
     # A program may have rewritten argv[0] to a title that includes its arguments, which can contain secrets.
-    if not isinstance(script, str) or script.startswith("-") or not (script.split() == [script] or _is_file(script)):
+    if script.startswith("-") or not (script.split() == [script] or os.path.isfile(script)):
         script = ""
     return (script or sys.executable or "python").replace(os.sep, "/").rstrip("/").rpartition("/")[2]
-
-
-def _is_file(path: str) -> bool:
-    return os.path.isfile(path)  # noqa: PTH113 - importing pathlib would slow down the start of every program
 
 
 def _pid_of(text: str) -> int | None:

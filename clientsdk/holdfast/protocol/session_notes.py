@@ -45,6 +45,7 @@ class PartView(Struct, array_like=True, frozen=True):
     notes: bytes
     is_announced: bool
     """Whether the part holds locks, and another part has noted that since the part was last empty."""
+    process: str = ""
 
 
 def pack_notes(notes: Mapping[int, Note]) -> bytes:
