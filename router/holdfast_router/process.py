@@ -30,6 +30,7 @@ from holdfast.servers.telemetry.metrics import Instruments
 from .admin.audit import Auditor
 from .admission.limiter import LocalLimiter, RateLimiter, SharedLimiter
 from .admission.priority import PriorityBudgets
+from .admission.sharing import Sharing
 from .console.service import Console
 from .dispatch.groups import Groups
 from .dispatch.nodes import NodeConnections
@@ -80,8 +81,8 @@ class Router:
             tls: The certificates for connections to nodes.
             meta_silence_s: How long the router keeps accepting new work without a message from the meta group.
             draw: Returns the given number of random bytes.
-            redis_url: The Redis server through which routers share rate limits. Without Redis, each router admits an
-                equal share.
+            redis_url: The Redis server through which routers share rate limits. Without Redis, they share them
+                through the nodes.
             trace_ratio: The fraction of requests without a trace context that are traced.
             trace_rate: The maximum number of traces per second and tenant.
             otlp: The exporter for telemetry. The router closes it.
@@ -100,6 +101,7 @@ class Router:
         local = LocalLimiter(self._loop.time)
         redis = _redis(redis_url, formation.cluster, local) if redis_url else None
         self.limiter = RateLimiter(self.directory.quotas, local, redis)
+        self._sharing = Sharing(self.directory.quotas, local, self.peers, self._loop.time, self._loop.call_later)
         self._budgets = PriorityBudgets(
             self.directory.quotas, lambda: len(self._groups.of_locks), self._loop.time, self._loop.call_later
         )
@@ -131,7 +133,9 @@ class Router:
         )  # fmt: skip
         self._node_connections = self._links(formation, tls)
         self._groups.start(self._node_connections.live, self._requests.deliver)
-        self._status: ClusterStatus = ClusterStatus(self._node_connections, self._account)
+        self._status: ClusterStatus = ClusterStatus(
+            self._node_connections, self.peers, self._account, lambda: self.directory.routers
+        )
         self._listener = self._sdks(formation)
         self._node_connections.keep({record.node: record.address for record in formation.nodes})
         self.operations = Operations(
@@ -295,6 +299,7 @@ class Router:
         self._status.close()
         await self._auditor.close()
         await self.limiter.close()
+        self._sharing.close()
         self._budgets.close()
         self._watches.close()
         self._routes.close()
@@ -363,7 +368,7 @@ class Router:
 
     def _on_beat(self, beat: Beat) -> None:
         self.directory.beat(beat)
-        self.limiter.follow(self.directory.routers)
+        self._sharing.follow(self.directory.routers)
         self._watchdog.heard()
         self._listener.settle_early()
 

@@ -1,4 +1,4 @@
-"""The cluster status, which combines the status reports of all nodes with that of the router."""
+"""The cluster status, which combines the status reports of all nodes and routers."""
 
 from __future__ import annotations
 
@@ -8,9 +8,11 @@ from typing import Any, Final
 
 from holdfast.protocol.frames import encode
 from holdfast.protocol.messages import Msg
+from holdfast.protocol.relay import RouterRecord, RouterState
 from holdfast.protocol.tenants import OPERATOR
 
 from .dispatch.nodes import NodeConnections
+from .peers import Peers, Query
 from .sdk.connection import ClientConnection
 
 Amounts = tuple[int, int, int]
@@ -19,14 +21,27 @@ Amounts = tuple[int, int, int]
 STATUS_TIMEOUT_S = 1.0
 STATUS_KEPT_S = 0.1
 """The time for which a collected status is cached, which limits how often nodes are queried."""
+ROUTER_STATUS: Final[Query[bool, dict[str, Any]]] = Query("status", bool, dict[str, Any])
+"""The query for a router's own status. The request has no meaning."""
 
 
 class ClusterStatus:
-    """Collects the status of all nodes for status requests. ``router`` returns the router's own status."""
+    """Collects the status of all nodes and routers for status requests.
 
-    def __init__(self, node_connections: NodeConnections, router: Callable[[], dict[str, object]]) -> None:
+    ``router`` returns this router's status, and ``routers`` the number of routers that the meta group's leader counts.
+    """
+
+    def __init__(
+        self,
+        node_connections: NodeConnections,
+        peers: Peers,
+        router: Callable[[], dict[str, object]],
+        routers: Callable[[], int],
+    ) -> None:
         self._node_connections = node_connections
-        self._router = router
+        self._peers = peers
+        self._routers = routers
+        peers.serve(ROUTER_STATUS, lambda _: router())
         self._loop = asyncio.get_running_loop()
         self._askers: list[tuple[ClientConnection, int]] = []
         self._whole: dict[str, Any] = {}
@@ -101,12 +116,26 @@ class ClusterStatus:
 
     async def _gather(self) -> None:
         addresses = dict(self._node_connections.addresses)
-        found = await asyncio.gather(*(self._node_connections.status(node, STATUS_TIMEOUT_S) for node in addresses))
+        found, gathered = await asyncio.gather(
+            asyncio.gather(*(self._node_connections.status(node, STATUS_TIMEOUT_S) for node in addresses)),
+            self._peers.gather(ROUTER_STATUS, True, STATUS_TIMEOUT_S),
+        )
+        routers = [
+            {**status, "name": router.name, "up": True, "reported": True}
+            for router, status in gathered.responses.items()
+        ]
+        routers += map(_without_figures, gathered.missing)
         nodes = [
             status if status is not None else {"node": node, "address": address, "up": False, "groups": []}
             for (node, address), status in zip(addresses.items(), found, strict=True)
         ]
-        whole = self._whole = {"whole": True, "router": self._router(), "nodes": nodes}
+        whole = self._whole = {
+            "whole": True,
+            "router": routers[0],
+            "routers": routers,
+            "unlisted_routers": self._peers.unlisted(self._routers()),
+            "nodes": nodes,
+        }
         self._bodies = encode(whole), encode(for_tenants(whole))
         self._at = self._loop.time()
         self._tell()
@@ -114,6 +143,12 @@ class ClusterStatus:
     def close(self) -> None:
         if self._gathering is not None:
             self._gathering.cancel()
+
+
+def _without_figures(router: RouterRecord) -> dict[str, Any]:
+    """Describe a router that has not responded. A router of 0.4.0 cannot, and is up while it is connected."""
+    up = router.state is RouterState.UP and not router.is_peer
+    return {"name": router.name, "address": router.address, "up": up, "reported": False}
 
 
 def _sum(amounts: list[Amounts]) -> Amounts:

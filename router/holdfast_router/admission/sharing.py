@@ -1,4 +1,4 @@
-"""Shares each tenant's rate and operations in flight between routers by demand, without Redis (ADR 14).
+"""Shares each tenant's rate and operations in flight between routers by demand, without Redis (ADR 13).
 
 Each router's bucket earns an equal share of the rate, and tokens are created nowhere else. A router whose bucket is
 empty borrows tokens from the buckets of the others. A lost message can therefore destroy tokens, but never create any.
