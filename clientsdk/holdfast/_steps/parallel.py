@@ -30,6 +30,8 @@ class Parallel:
     def __init__(self, link: StepLink) -> None:
         self._link = link
         self._waiter: Waiter | None = None
+        self.owner: object = None
+        """The lock object for which the requests acquire locks, if deadlock detection must know it."""
         self.trace: TraceContext | None = link.trace
 
     async def traced(self, operation: str, name: str, work: Callable[[], Awaitable[T]]) -> T:
@@ -102,6 +104,10 @@ class Attempt(Pending):
         self.hold = hold
         hold.trace = parallel.trace
         hold.acquire(self, self if is_relied_on else None)
+
+    @property
+    def owner(self) -> object:
+        return self._parallel.owner
 
     @property
     def is_held(self) -> bool:

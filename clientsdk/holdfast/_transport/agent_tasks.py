@@ -24,7 +24,7 @@ from holdfast.core.agent_pool import Connection, Step
 from holdfast.core.client import LOOK_MS
 from holdfast.core.lease import RENEWALS_PER_TTL
 from holdfast.core.lock import HELD, Listener
-from holdfast.core.runtime import GRAIN_MS, Waiter, settle
+from holdfast.core.runtime import GRAIN_MS, Waiter, fail, settle
 from holdfast.errors import HoldfastError
 from holdfast.protocol.agent import AgentMsg, Lost, Release
 from holdfast.protocol.frames import encode
@@ -59,6 +59,10 @@ class TaskHold(AgentHold):
         self._grant = waiter
         self._max_hold_ms, self._reserve_ms = self.ttl_ms, self.ttl_ms * RESERVE
         super().acquire(waiter, listener)
+
+    def fail_wait(self, error: HoldfastError) -> None:
+        """Fail the pending acquire with ``error``. Its lock object then cancels the request."""
+        fail(self._grant, error)
 
     def set_deadline(self, asked_ms: float, remaining_ms: float) -> None:
         self._alive_ms = asked_ms
@@ -105,6 +109,8 @@ class AgentTasks:
         self._is_busy = False
         self._acquires = 0
         self._period_ends_ms = 0.0
+        self.on_acquires: Callable[[], None] = lambda: None
+        """A callback for the first acquire of each period."""
         hello = Hello(PROTOCOL_VERSION, Role.PROCESS, api_key, identity=secrets.token_hex(16), agent="holdfast-python")
         this_process()
         self.core = AgentCore(self, encode(hello), timeout_s * 1000, clock=boottime_ms, wall=wall_ms, process=PROCESS)
@@ -118,6 +124,7 @@ class AgentTasks:
         if now_ms >= self._period_ends_ms:
             self._is_busy &= self._acquires > BUSY_ACQUIRES and now_ms < self._period_ends_ms + PERIOD_MS
             self._acquires, self._period_ends_ms = 0, now_ms + PERIOD_MS
+            self.on_acquires()
         self._acquires += 1
         if self._is_busy:
             return False

@@ -5,7 +5,7 @@ from __future__ import annotations
 import weakref
 from collections.abc import Callable
 from itertools import count
-from typing import TYPE_CHECKING, Any, ClassVar, Final, Protocol
+from typing import TYPE_CHECKING, Any, ClassVar, Final, Literal, Protocol
 
 from holdfast._transport.url import Address
 from holdfast.protocol.tls import ClientTls, Trust, trust_of
@@ -44,6 +44,7 @@ class Origin:
             # Load the CAs now, so that a forked child follows the same file and inherits its last usable contents.
             self.way = (*self.way[:3], trust_of(self.way[3]))
         self.telemetry = telemetry
+        self.on_deadlock: Literal["warn", "raise"] = "warn"
         self.number = next(_numbers)
         self.parts: list[weakref.ref[Any]] = []
         self.is_deferred = False

@@ -250,6 +250,10 @@ class AgentHold:
     def limit_silence(self, max_hold_ms: int) -> None:
         self._max_hold_ms = max_hold_ms
 
+    @property
+    def listener(self) -> Listener | None:
+        return self._listener
+
     def listen(self, listener: Listener) -> None:
         self._listener = listener
 

@@ -111,6 +111,12 @@ class ClientCore(Runtime):
         """
         self._may_acquire = False
         """Whether the API key may acquire every lock, provided that the acquire has no options."""
+        self.finds_deadlocks = False
+        """Whether the connected router accepts reports of waits."""
+        self.on_queued: Callable[[], None] | None = None
+        """A callback for each acquire that has to wait in a queue."""
+        self.on_deadlock: Callable[[bytes], None] | None = None
+        """A callback that receives the body of each DEADLOCK message."""
         self.table_version = 0
         self.leases: Wheel[Lease] = Wheel(self.wake)
         self.waits: Wheel[AbstractHold] = Wheel(self.wake)
@@ -351,6 +357,8 @@ class ClientCore(Runtime):
                     self.groups[role.group].role(role)
         elif kind == Msg.STATUS:
             settle(self._statuses.pop(request, None), body)
+        elif kind == Msg.DEADLOCK and self.on_deadlock is not None:
+            self.on_deadlock(body)
 
     def _place(self, table: SlotTable) -> None:
         self.table_version = table.version

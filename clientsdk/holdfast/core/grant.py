@@ -119,6 +119,10 @@ class Grant(AbstractHold):
 
     # Holding.
 
+    @property
+    def listener(self) -> Listener | None:
+        return self._listener
+
     def listen(self, listener: Listener) -> None:
         """Replace the listener that was passed with the acquire."""
         self._listener = listener

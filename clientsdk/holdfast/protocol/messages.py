@@ -76,6 +76,10 @@ class Msg(enum.IntEnum):
     """Router to node: its own :class:`holdfast.protocol.relay.RouterRecord`. Node to router: a list of all of them."""
     RELAY = 26
     """Router to node, and that node to other routers: :class:`holdfast.protocol.relay.Relayed`."""
+    WAITS = 30
+    """SDK to router, if its WELCOME has ``finds_deadlocks``: :class:`holdfast.protocol.deadlocks.WaitReport`."""
+    DEADLOCK = 31
+    """Router to an SDK that has sent WAITS: :class:`holdfast.protocol.deadlocks.DeadlockNotice`."""
 
 
 class Role(enum.StrEnum):
@@ -127,6 +131,8 @@ class Welcome(Struct, array_like=True):
     levels: tuple[int, int] = (1, 1)
     """The levels that the server supports. This field and ``wall_ms`` have the same meaning as in :class:`Hello`."""
     wall_ms: int = 0
+    finds_deadlocks: bool = False
+    """Whether the router accepts WAITS messages."""
 
     def __repr__(self) -> str:
         return redacted(self, "signing_key")
