@@ -15,6 +15,7 @@ from holdfast.protocol.errors import Code
 from holdfast.protocol.limits import TENANTS_MAX
 from holdfast.protocol.messages import Msg
 from holdfast.protocol.tenants import Tenant
+from holdfast.protocol.usage import ROUTER_CAUSES
 from holdfast.servers.expiry import Source
 from holdfast.servers.telemetry.metrics import Instruments, Observe, Observed, single
 
@@ -24,7 +25,7 @@ from .dispatch.queues import SendQueue
 from .meta.directory import Directory
 from .status import Amounts
 
-POINTS_MAX: Final = 4 * TENANTS_MAX
+POINTS_MAX: Final = len(ROUTER_CAUSES) * TENANTS_MAX
 """The maximum number of data points of one instrument."""
 
 KEYS_SHOWN_MAX: Final = 1000
@@ -75,10 +76,11 @@ class Metrics:
             self._admission,
             "Operations admitted, or rejected by a tenant quota or because of overload",
         )
+        counter("tenant.refusals", self._refusals, "Operations that routers rejected or could not complete, by reason")
         counter(
             "key.operations",
             self._keys,
-            "Operations by API key on this router; the kinds refused and administration count requests",
+            "Operations by API key on this router; the kind administration counts requests",
         )
         gauge("tenant.used", self._used, "A tenant's current usage across all groups, by quota")
         gauge("tenant.quota", self._quotas, "A tenant's limit, by quota")
@@ -138,6 +140,13 @@ class Metrics:
         for number, tenant in self._tenants():
             for outcome, operations in list(self._limiter.counts.get(number, {}).items()):
                 yield Observation(operations, {"tenant": tenant.id, "outcome": outcome})
+
+    def _refusals(self) -> Observed:
+        meters = self._directory.meters
+        for number in list(meters.tenants):
+            if (tenant := self._directory.tenants.get(number)) is not None:
+                for reason, operations in meters.refusals(number).items():
+                    yield Observation(operations, {"tenant": tenant.id, "reason": reason})
 
     def _keys(self) -> Observed:
         found = [

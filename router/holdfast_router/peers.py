@@ -8,7 +8,7 @@ import itertools
 import logging
 import socket
 from collections import defaultdict
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Coroutine, Iterable
 from dataclasses import dataclass, field
 from typing import Final, Generic, TypeVar
 
@@ -29,9 +29,13 @@ from holdfast.protocol.stream import Connection
 
 GATHER_S: Final = 1.0
 """The default time for which a router waits for the responses of the others."""
+RESPONDING_MAX: Final = 1024
+"""The number of queries for which coroutine handlers may run at once. Further queries fail."""
 
 Q = TypeVar("Q")
 R = TypeVar("R")
+
+_FAILED: Final = object()
 
 log = logging.getLogger("holdfast.router")
 
@@ -73,7 +77,8 @@ class Peers:
         self._lists: dict[int, list[RouterRecord]] = {}
         """The routers that each of those nodes has listed."""
         self._listeners: dict[str, Callable[[str, bytes], None]] = {}
-        self._handlers: dict[str, Callable[[bytes], bytes]] = {}
+        self._handlers: dict[str, Callable[[bytes], object]] = {}
+        self._responding: set[asyncio.Task[None]] = set()
         self._pending: dict[tuple[str, int], asyncio.Future[bytes | None]] = {}
         self._numbers = itertools.count(1)
         self._observers: list[Callable[[], None]] = []
@@ -111,23 +116,28 @@ class Peers:
         if receivers:
             self._send(receivers, Purpose.NOTICE, notice.name, 0, encode(content))
 
-    def serve(self, query: Query[Q, R], handler: Callable[[Q], R]) -> None:
-        """Respond to each such query, including this router's own, with the result of ``handler``."""
-        self._handlers[query.name] = lambda payload: encode(handler(query.decode_request(payload)))
+    def serve(self, query: Query[Q, R], handler: Callable[[Q], R | Coroutine[None, None, R]]) -> None:
+        """Respond to each such query, including this router's own, with the result of ``handler``.
+
+        A handler that is a coroutine function must limit its own duration.
+        """
+        self._handlers[query.name] = lambda payload: handler(query.decode_request(payload))
 
     async def gather(self, query: Query[Q, R], request: Q, timeout_s: float = GATHER_S) -> Gathered[R]:
         """Send a query to all routers, including this one, and return the responses that arrive in time."""
         payload, others, number = encode(request), self.others(), next(self._numbers)
-        gathered: Gathered[R] = Gathered({self.me: query.decode_response(self._handlers[query.name](payload))})
         reached = self._send([each.identity for each in others], Purpose.REQUEST, query.name, number, payload)
         futures = {identity: asyncio.get_running_loop().create_future() for identity in reached}
         self._pending.update(((identity, number), future) for identity, future in futures.items())
         try:
+            own = self._handlers[query.name](payload)
+            own = encode(await own if isinstance(own, Coroutine) else own)
             if futures:
                 await asyncio.wait(futures.values(), timeout=timeout_s)
         finally:
             for identity in futures:
                 del self._pending[identity, number]
+        gathered: Gathered[R] = Gathered({self.me: query.decode_response(own)})
         for router in others:
             future = futures.get(router.identity)
             if future is not None and future.done() and (response := future.result()) is not None:
@@ -143,6 +153,8 @@ class Peers:
     def close(self) -> None:
         """Announce an orderly shutdown, so that the other routers do not report this one as failed."""
         self._describe(replace(self.me, state=RouterState.STOPPED))
+        for task in self._responding:
+            task.cancel()
 
     # From the connections to the nodes.
 
@@ -182,11 +194,34 @@ class Peers:
             future.set_result(message.payload if message.purpose is Purpose.RESPONSE else None)
 
     def _respond(self, request: Relayed) -> None:
+        try:
+            result = self._handlers[request.topic](request.payload) if request.topic in self._handlers else _FAILED
+        except Exception:
+            self._send_result(request, _FAILED)
+            raise
+        if not isinstance(result, Coroutine):
+            self._send_result(request, result)
+        elif len(self._responding) >= RESPONDING_MAX:
+            result.close()
+            self._send_result(request, _FAILED)
+        else:
+            task = asyncio.create_task(self._respond_later(request, result), name="respond to a router")
+            self._responding.add(task)
+            task.add_done_callback(self._responding.discard)
+
+    async def _respond_later(self, request: Relayed, work: Coroutine[None, None, object]) -> None:
+        try:
+            result = await work
+        except Exception:
+            log.exception("could not handle a message from another router")
+            result = _FAILED
+        self._send_result(request, result)
+
+    def _send_result(self, request: Relayed, result: object) -> None:
         sent: list[str] = []
         try:
-            if request.topic in self._handlers:
-                payload = self._handlers[request.topic](request.payload)
-                sent = self._send([request.sender], Purpose.RESPONSE, request.topic, request.number, payload)
+            if result is not _FAILED:
+                sent = self._send([request.sender], Purpose.RESPONSE, request.topic, request.number, encode(result))
         finally:
             if not sent:
                 self._send([request.sender], Purpose.FAILURE, request.topic, request.number, b"")

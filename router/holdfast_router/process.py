@@ -47,6 +47,7 @@ from .sdk.listener import ALONE, ClientListener, Routes
 from .sdk.requests import Requests
 from .sdk.watches import Watches
 from .status import ClusterStatus
+from .tenant_metrics import TenantMetrics
 from .traces.tracer import Tracer
 
 if TYPE_CHECKING:
@@ -123,6 +124,7 @@ class Router:
             upgrade=lambda: Upgrade(self._node_connections, self._groups).run(),
             roles=self._groups.roles,
             handovers=lambda tenants: self._status.handovers(tenants),  # noqa: PLW0108 - created below
+            peers=self.peers,
         )
         self.administration = self._auditor.administration
         self._watches = Watches(self._send_watch, self.limiter.told, self._loop.call_later)
@@ -155,6 +157,10 @@ class Router:
         self._console = Console(
             formation.secret, self.operations, self.directory, self.limiter, self._status, self.tracer
         )
+        self._tenant_metrics = TenantMetrics(
+            self.directory, self._auditor.usage, self.peers, self._node_connections, requests=self.tracer.durations,
+            charge=self._auditor.admin_limiter.check,
+        )  # fmt: skip
         self.limiter.start()
         if otlp is not None:
             otlp.send_metrics(self._measure())
@@ -241,6 +247,7 @@ class Router:
             ready=lambda: self.ready,
             whole=lambda: self.is_whole,
             metrics=self._measure(),
+            tenant_metrics=self._tenant_metrics.page,
             tracer=self.tracer,
             console=self._console,
             tls=tls,

@@ -41,9 +41,15 @@ def usage(
     )
     print()
     print_rows(
-        ("tenant", "wait p50/p99", "hold p50/p99", "hand-over p50/p99", "refused"),
+        ("tenant", "wait p50/p99", "hold p50/p99", "hand-over p50/p99", "timeouts", "not granted", "refused"),
         [
-            (each.tenant, *map(_percentiles, (each.wait, each.hold, each.handover)), _counts(each.refusals))
+            (
+                each.tenant,
+                *map(_percentiles, (each.wait, each.hold, each.handover)),
+                each.timeouts,
+                _counts(each.failed),
+                _counts(each.refusals),
+            )
             for each in found
         ],
     )

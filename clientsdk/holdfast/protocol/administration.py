@@ -612,15 +612,21 @@ class TenantUsage(Struct, frozen=True):
     quotas: dict[str, QuotaUse]
     """The current use of the quotas ``held``, ``waiters``, ``sessions`` and ``rate``."""
     refusals: dict[str, int]
-    """The number of rejections, keyed by quota name, ``overloaded`` or ``forbidden``."""
+    """The number of rejected operations, keyed by the name of a quota or limit, or by ``overloaded``, ``forbidden``,
+    ``unavailable`` or ``outcome_unknown``. Every attempt counts."""
     ended: dict[str, int]
     """The number of holds that have ended, by reason."""
     wait: Percentiles
-    """The time that acquires waited."""
+    """The time that acquires waited, whether or not they were granted."""
     hold: Percentiles
     """The duration of holds."""
     handover: Percentiles
     """The time from a release to the next grant. It covers the nodes that responded, since their last start."""
+    timeouts: int = 0
+    """The number of acquires whose wait timed out, since the upgrade to level 5."""
+    failed: dict[str, int] = {}
+    """The number of other acquires that found their lock held and were not granted, keyed by ``busy`` (it did not
+    wait), ``cancelled``, ``refused`` (by a quota when its turn came) or ``lease_ended``."""
 
 
 class UsageList(Struct, frozen=True):

@@ -438,7 +438,7 @@ class ListUsageResponse(_message.Message):
     def __init__(self, tenants: _Optional[_Iterable[_Union[TenantUsage, _Mapping]]] = ..., next_page_token: _Optional[str] = ...) -> None: ...
 
 class TenantUsage(_message.Message):
-    __slots__ = ("tenant", "number", "lock_ms", "grants", "writes", "reads", "quotas", "refusals", "ended", "wait", "hold", "handover")
+    __slots__ = ("tenant", "number", "lock_ms", "grants", "writes", "reads", "quotas", "refusals", "ended", "wait", "hold", "handover", "timeouts", "failed")
     TENANT_FIELD_NUMBER: _ClassVar[int]
     NUMBER_FIELD_NUMBER: _ClassVar[int]
     LOCK_MS_FIELD_NUMBER: _ClassVar[int]
@@ -451,6 +451,8 @@ class TenantUsage(_message.Message):
     WAIT_FIELD_NUMBER: _ClassVar[int]
     HOLD_FIELD_NUMBER: _ClassVar[int]
     HANDOVER_FIELD_NUMBER: _ClassVar[int]
+    TIMEOUTS_FIELD_NUMBER: _ClassVar[int]
+    FAILED_FIELD_NUMBER: _ClassVar[int]
     tenant: str
     number: int
     lock_ms: int
@@ -463,7 +465,9 @@ class TenantUsage(_message.Message):
     wait: Percentiles
     hold: Percentiles
     handover: Percentiles
-    def __init__(self, tenant: _Optional[str] = ..., number: _Optional[int] = ..., lock_ms: _Optional[int] = ..., grants: _Optional[int] = ..., writes: _Optional[int] = ..., reads: _Optional[int] = ..., quotas: _Optional[_Iterable[_Union[QuotaUse, _Mapping]]] = ..., refusals: _Optional[_Iterable[_Union[NamedCount, _Mapping]]] = ..., ended: _Optional[_Iterable[_Union[NamedCount, _Mapping]]] = ..., wait: _Optional[_Union[Percentiles, _Mapping]] = ..., hold: _Optional[_Union[Percentiles, _Mapping]] = ..., handover: _Optional[_Union[Percentiles, _Mapping]] = ...) -> None: ...
+    timeouts: int
+    failed: _containers.RepeatedCompositeFieldContainer[NamedCount]
+    def __init__(self, tenant: _Optional[str] = ..., number: _Optional[int] = ..., lock_ms: _Optional[int] = ..., grants: _Optional[int] = ..., writes: _Optional[int] = ..., reads: _Optional[int] = ..., quotas: _Optional[_Iterable[_Union[QuotaUse, _Mapping]]] = ..., refusals: _Optional[_Iterable[_Union[NamedCount, _Mapping]]] = ..., ended: _Optional[_Iterable[_Union[NamedCount, _Mapping]]] = ..., wait: _Optional[_Union[Percentiles, _Mapping]] = ..., hold: _Optional[_Union[Percentiles, _Mapping]] = ..., handover: _Optional[_Union[Percentiles, _Mapping]] = ..., timeouts: _Optional[int] = ..., failed: _Optional[_Iterable[_Union[NamedCount, _Mapping]]] = ...) -> None: ...
 
 class QuotaUse(_message.Message):
     __slots__ = ("name", "used", "limit")

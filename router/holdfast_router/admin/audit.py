@@ -22,6 +22,7 @@ from ..dispatch.records import Outcome, PendingBatch
 from ..meta.client import InternalClient, MetadataClient
 from ..meta.directory import Directory
 from ..meta.reporter import KeyReporter
+from ..peers import Peers
 from .locks import LockAdmin, State, StateBefore, together
 from .service import Administration
 from .usage import Handovers, UsageAdmin
@@ -63,6 +64,7 @@ class Auditor:
         upgrade: Raises the cluster to the newest level.
         roles: Returns the current leader of each group.
         handovers: Fetches the tenants' hand-over latency histograms from the nodes.
+        peers: The other routers.
     """
 
     def __init__(
@@ -75,18 +77,19 @@ class Auditor:
         upgrade: Callable[[], Awaitable[ClusterLevel]],
         roles: Callable[[], list[GroupRole]],
         handovers: Handovers,
+        peers: Peers,
     ) -> None:
         self._directory = directory
         self._deliver = deliver
         self._internal = InternalClient(submit, asyncio.get_running_loop().time)
         self._metadata = MetadataClient(self._internal, directory, draw, roles)
-        self._admin_limiter = AdminLimiter(directory.quotas, asyncio.get_running_loop().time)
+        self.admin_limiter = AdminLimiter(directory.quotas, asyncio.get_running_loop().time)
         self._state_before = StateBefore(self._internal, self._groups, self._place)
         lock_admin = LockAdmin(self._internal, self._metadata, self._state_before, self._groups, self._place)
         self._reporter = KeyReporter(self._internal, directory, draw(8).hex(), roles)
-        usage_admin = UsageAdmin(self._internal, self._reporter, self._groups, roles, handovers)
+        self.usage = UsageAdmin(self._internal, self._reporter, self._groups, roles, handovers, peers)
         self.administration = Administration(
-            directory, self._metadata, lock_admin, self._admin_limiter, upgrade, usage_admin
+            directory, self._metadata, lock_admin, self.admin_limiter, upgrade, self.usage
         )
         self._tasks: set[asyncio.Task[None]] = set()
 
@@ -133,7 +136,7 @@ class Auditor:
             Unavailable: The audit log cannot be written.
             Throttled: The tenant has exceeded its rate limit for administrative requests.
         """
-        self._admin_limiter.check(principal.tenant)
+        self.admin_limiter.check(principal.tenant)
         try:
             async with asyncio.timeout(NOTE_S):
                 before = await self._state_before.lock(principal.tenant, name)
@@ -154,7 +157,7 @@ class Auditor:
             self._deliver(group, Outcome(batch, None, BUSY))
             return
         try:
-            self._admin_limiter.check(caller.principal.tenant)
+            self.admin_limiter.check(caller.principal.tenant)
         except Throttled as error:
             self._deliver(group, Outcome(batch, None, refusal_of(error)))
         else:

@@ -37,7 +37,7 @@ from ..admission.limiter import AdminLimiter
 from ..meta.client import MetadataClient
 from ..meta.directory import Directory
 from .locks import LockAdmin
-from .usage import UsageAdmin
+from .usage import UsageAdmin, is_key_shown
 
 FIRST_KEY: Final = "first"
 BURST_PER_RATE: Final = 2
@@ -195,13 +195,8 @@ class Administration:
         return asked.UsageList(await self._usage_admin.tenants(page), cursor)
 
     async def _key_usage(self, request: asked.ListKeyUsage, call: _Call) -> asked.KeyUsageList:
-        tenant, me = self._tenant(request.tenant, call), call.principal
-        # The prefix of a revoked key is unknown, so the key is treated as valid for all names.
-        prefixes = {key.id: key.prefix for key in tenant.keys}
-
-        def is_shown(key: str) -> bool:
-            return key == me.key or (me.role == KeyRole.ADMIN and prefixes.get(key, "").startswith(me.prefix))
-
+        tenant = self._tenant(request.tenant, call)
+        is_shown = is_key_shown(tenant, call.principal)
         return asked.KeyUsageList([each for each in await self._usage_admin.keys(tenant) if is_shown(each.key)])
 
     # Locks and sessions.

@@ -6,21 +6,25 @@ import asyncio
 from bisect import bisect_left
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from itertools import accumulate, zip_longest
-from typing import Final, TypeVar
+from typing import Any, Final, NamedTuple, TypeVar
 
 import msgspec
 
 from holdfast.protocol.administration import AddressUse, KeyUsage, Percentiles, QuotaUse, TenantUsage
 from holdfast.protocol.errors import Conflict, HoldfastError, Unavailable
-from holdfast.protocol.frames import DURATION_BUCKETS, Kind, Reason
+from holdfast.protocol.frames import DURATION_BUCKETS, Kind, Reason, Totals
 from holdfast.protocol.levels import COORDINATING
 from holdfast.protocol.messages import GroupRole
-from holdfast.protocol.tenants import Tenant
+from holdfast.protocol.tenants import KeyRole, Principal, Tenant
 from holdfast.protocol.usage import (
+    FAILED_ACQUIRES,
+    FAILURES,
     GROUP_REFUSALS,
+    LIMIT_REFUSALS,
     NO_COUNTS,
-    ROUTER_REFUSALS,
+    ROUTER_CAUSES,
     WITH_KEYS,
+    Failures,
     GroupUsage,
     KeyCounts,
     Reported,
@@ -30,12 +34,26 @@ from holdfast.servers.telemetry.histogram import BOUNDS_S
 from ..dispatch.groups import META_GROUP
 from ..meta.client import TRY_S, InternalClient
 from ..meta.reporter import KeyReporter
+from ..peers import Gathered, Peers, Query
 
-_TOTALS_BOUNDS_MS: Final = [float(2**n) for n in range(DURATION_BUCKETS - 1)]
+TOTALS_BOUNDS_MS: Final = [float(2**n) for n in range(DURATION_BUCKETS - 1)]
 _HANDOVER_BOUNDS_MS: Final = [1000 * bound for bound in BOUNDS_S]
 
 Handovers = Callable[[Sequence[int]], Awaitable[dict[int, list[list[int]]]]]
 T = TypeVar("T")
+
+_REPORT: Final = Query("report usage", list[int], bool)
+"""Makes a router report the usage of these tenants to the meta group. The response says whether that succeeded."""
+
+
+class GroupSums(NamedTuple):
+    """A tenant's usage, summed over the lock groups."""
+
+    totals: Totals
+    """The totals, in which the waits include those that ended without a grant."""
+    refusals: dict[str, int]
+    timeouts: int
+    failed: dict[str, int]
 
 
 class UsageAdmin:
@@ -52,12 +70,22 @@ class UsageAdmin:
         groups: Callable[[], list[int]],
         roles: Callable[[], list[GroupRole]],
         handovers: Handovers,
+        peers: Peers,
     ) -> None:
         self._internal = internal
         self._reporter = reporter
         self._groups = groups
         self._roles = roles
         self._handovers = handovers
+        self._peers = peers
+        peers.serve(_REPORT, self._report)
+
+    async def _report(self, tenants: list[int]) -> bool:
+        try:
+            await self._reporter.report(tenants, TRY_S)
+        except HoldfastError:
+            return False
+        return True
 
     def check_level(self, what: str) -> None:
         """Raise :class:`Conflict` if the cluster has not been upgraded to the level that stores the requested data.
@@ -74,8 +102,8 @@ class UsageAdmin:
         if not tenants:
             return []
         numbers = [tenant.number for tenant in tenants]
-        reported, groups, handovers = await asyncio.gather(
-            self._read(META_GROUP, numbers, Reported),
+        (reported, _), groups, handovers = await asyncio.gather(
+            self._read_reported(numbers),
             asyncio.gather(*(self._read(group, numbers, GroupUsage) for group in self._groups())),
             self._handovers(numbers),
         )
@@ -87,45 +115,110 @@ class UsageAdmin:
     async def keys(self, tenant: Tenant) -> list[KeyUsage]:
         """Return the usage of all valid API keys, followed by that of the revoked keys that are still recorded."""
         self.check_level("API key usage")
-        (reported,) = await self._read(META_GROUP, [tenant.number], Reported, WITH_KEYS)
+        (reported,), _ = await self._read_reported([tenant.number], WITH_KEYS)
         used = {each.key: each for each in reported.keys}
         valid = [_key_usage(key.id, used.pop(key.id, None), revoked=False) for key in tenant.keys]
         return valid + [_key_usage(key, each, revoked=True) for key, each in used.items()]
 
+    async def available(self, tenant: int) -> tuple[Reported | None, list[GroupUsage] | None, bool]:
+        """Return a tenant's usage in the meta group and in all lock groups, and whether every router has reported.
+
+        Each of the first two is None if a group does not respond or does not store usage.
+        """
+        if any(role.level < COORDINATING for role in self._roles()):
+            return None, None, False
+        of_meta, *of_groups = await asyncio.gather(
+            _unless_unavailable(self._read_reported([tenant], WITH_KEYS)),
+            *(_unless_unavailable(self._read(group, [tenant], GroupUsage)) for group in self._groups()),
+        )
+        groups = [each[0] for each in of_groups if each is not None]
+        whole = groups if groups and len(groups) == len(of_groups) else None
+        if of_meta is None:
+            return None, whole, False
+        (reported,), routers = of_meta
+        return reported, whole, not routers.missing and all(routers.responses.values())
+
+    async def _read_reported(self, tenants: list[int], lease: int = 0) -> tuple[list[Reported], Gathered[bool]]:
+        """Make all routers report, so that callers see their latest requests, and then read the sum of all reports."""
+        routers = await self._peers.gather(_REPORT, tenants)
+        if not next(iter(routers.responses.values())):
+            raise Unavailable(_incomplete(META_GROUP, "it did not store this router's report"))
+        return await self._read(META_GROUP, tenants, Reported, lease), routers
+
     async def _read(self, group: int, tenants: list[int], kind: type[T], lease: int = 0) -> list[T]:
         try:
-            if group == META_GROUP:
-                # Report first, so that callers see the requests that they have just made through this router.
-                await self._reporter.report(tenants, TRY_S)
             answers = await self._internal.ask_each(group, Kind.USAGE, tenants, lease=lease, wait_s=TRY_S)
             return [msgspec.convert(answers.details.get(at), kind) for at in range(len(tenants))]
         except (HoldfastError, msgspec.ValidationError) as error:
-            text = f"usage would be incomplete without group {group} ({error}): see 'holdfast status' and try again"
-            raise Unavailable(text) from None
+            raise Unavailable(_incomplete(group, error)) from None
+
+
+def _incomplete(group: int, why: object) -> str:
+    return f"usage would be incomplete without group {group} ({why}): see 'holdfast status' and try again"
+
+
+async def _unless_unavailable(reading: Awaitable[Any]) -> Any:
+    try:
+        return await reading
+    except Unavailable:
+        return None
+
+
+def is_key_shown(tenant: Tenant, to: Principal) -> Callable[[str], bool]:
+    """Return a function that says whether the caller may see the usage of the API key with a given id."""
+    # The prefix of a revoked key is unknown, so the key is treated as valid for all names.
+    prefixes = {key.id: key.prefix for key in tenant.keys}
+    return lambda key: key == to.key or (to.role == KeyRole.ADMIN and prefixes.get(key, "").startswith(to.prefix))
+
+
+def router_refusals(reported: Reported) -> dict[str, int]:
+    """Return the number of a tenant's operations that routers have failed, by cause."""
+    _, _, _, *of_keys = reported.counts
+    return dict(zip(ROUTER_CAUSES, column_sums([of_keys, reported.refusals]), strict=True))
+
+
+def group_sums(groups: list[GroupUsage]) -> GroupSums:
+    """Sum a tenant's usage in the lock groups, of which there must be at least one."""
+    totals, failures = [group.totals for group in groups], [group.failures for group in groups]
+    waiting: list[Totals | Failures] = [*totals, *failures]
+    summed = Totals(
+        writes=sum(each.writes for each in totals),
+        grants=sum(each.grants for each in totals),
+        lock_ms=sum(each.lock_ms for each in totals),
+        waits=column_sums(each.waits for each in waiting),
+        waited_ms=sum(each.waited_ms for each in waiting),
+        holds=column_sums(each.holds for each in totals),
+        held_ms=sum(each.held_ms for each in totals),
+        ends=column_sums(each.ends for each in totals),
+        refusals=column_sums(each.refusals for each in totals),
+    )
+    counts = dict(zip(FAILURES, column_sums(each.counts for each in failures), strict=False))
+    refusals = dict(zip(GROUP_REFUSALS, summed.refusals, strict=True)) | {name: counts[name] for name in LIMIT_REFUSALS}
+    return GroupSums(summed, refusals, counts["timeouts"], {name: counts[name] for name in FAILED_ACQUIRES})
 
 
 def _tenant_usage(
     tenant: Tenant, reported: Reported, groups: list[GroupUsage], handovers: list[list[int]]
 ) -> TenantUsage:
-    totals = [group.totals for group in groups]
-    reads, _, _, *refusals = reported.counts
-    refusals += _sums(each.refusals for each in totals)
-    held, waiters, sessions = _sums(group.used for group in groups)
+    sums = group_sums(groups)
+    totals = sums.totals
+    held, waiters, sessions = column_sums(group.used for group in groups)
     used = {"held": held, "waiters": waiters, "sessions": sessions, "rate": reported.rate}
-    ends = _sums(each.ends for each in totals)
     return TenantUsage(
         tenant=tenant.id,
         number=tenant.number,
-        lock_ms=sum(each.lock_ms for each in totals),
-        grants=sum(each.grants for each in totals),
-        writes=sum(each.writes for each in totals),
-        reads=reads,
+        lock_ms=totals.lock_ms,
+        grants=totals.grants,
+        writes=totals.writes,
+        reads=reported.counts[0],
         quotas={name: QuotaUse(amount, getattr(tenant.quotas, name)) for name, amount in used.items()},
-        refusals=dict(zip(ROUTER_REFUSALS + GROUP_REFUSALS, refusals, strict=True)),
-        ended={Reason(reason).name.lower(): count for reason, count in enumerate(ends) if count},
-        wait=_percentiles(_sums(each.waits for each in totals), _TOTALS_BOUNDS_MS),
-        hold=_percentiles(_sums(each.holds for each in totals), _TOTALS_BOUNDS_MS),
-        handover=_percentiles(_sums(handovers), _HANDOVER_BOUNDS_MS),
+        refusals=router_refusals(reported) | sums.refusals,
+        ended={Reason(reason).name.lower(): count for reason, count in enumerate(totals.ends) if count},
+        wait=_percentiles(totals.waits, TOTALS_BOUNDS_MS),
+        hold=_percentiles(totals.holds, TOTALS_BOUNDS_MS),
+        handover=_percentiles(column_sums(handovers), _HANDOVER_BOUNDS_MS),
+        timeouts=sums.timeouts,
+        failed=sums.failed,
     )
 
 
@@ -137,7 +230,7 @@ def _key_usage(key: str, used: KeyCounts | None, *, revoked: bool) -> KeyUsage:
     return KeyUsage(key, revoked, last_used_ms, reads, writes, administration, sum(refusals), addresses)
 
 
-def _sums(rows: Iterable[Sequence[int]]) -> list[int]:
+def column_sums(rows: Iterable[Sequence[int]]) -> list[int]:
     return [sum(column) for column in zip_longest(*rows, fillvalue=0)]
 
 

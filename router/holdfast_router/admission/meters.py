@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Container, Iterator
 from contextlib import contextmanager
 from heapq import nlargest
 from operator import itemgetter, sub
@@ -11,17 +11,51 @@ from holdfast.protocol.errors import Code, HoldfastError
 from holdfast.protocol.limits import CALLER_CHARS_MAX
 from holdfast.protocol.messages import Refusal, refusal_of
 from holdfast.protocol.tenants import Principal
-from holdfast.protocol.usage import ADDRESSES_MAX, NO_COUNTS, ROUTER_REFUSALS, KeyCounts, TenantReport
+from holdfast.protocol.usage import (
+    ADDRESSES_MAX,
+    NO_CAUSES,
+    NO_COUNTS,
+    ROUTER_CAUSES,
+    ROUTER_REFUSALS,
+    FullTenantReport,
+    KeyCounts,
+)
 
-_CAUSES: dict[int, str] = {Code.OVERLOADED: "overloaded", Code.FORBIDDEN: "forbidden"}
+_CAUSES: dict[int, str] = {
+    Code.OVERLOADED: "overloaded",
+    Code.FORBIDDEN: "forbidden",
+    Code.UNAVAILABLE: "unavailable",
+    Code.OUTCOME_UNKNOWN: "outcome_unknown",
+}
+
+
+class TenantRefusals:
+    """The number of a tenant's operations that this router has failed, by cause (see ``ROUTER_CAUSES``)."""
+
+    __slots__ = ("all", "unreported")
+
+    def __init__(self) -> None:
+        self.all = dict.fromkeys(ROUTER_CAUSES, 0)
+        self.unreported = dict.fromkeys(ROUTER_CAUSES, 0)
+        """Those since the last report that are not counted for a key."""
+
+    def add(self, cause: str, operations: int) -> None:
+        """Count operations that are not counted for a key."""
+        self.all[cause] += operations
+        self.unreported[cause] += operations
+
+    def take(self) -> tuple[int, ...]:
+        taken, self.unreported = self.unreported, dict.fromkeys(ROUTER_CAUSES, 0)
+        return tuple(taken.values())
 
 
 class KeyMeter:
     """The usage counters of one API key since the router started. Request handlers update the fields directly."""
 
-    __slots__ = ("_taken", "addresses", "administration", "reads", "refusals", "writes")
+    __slots__ = ("_of_tenant", "_taken", "addresses", "administration", "reads", "refusals", "writes")
 
-    def __init__(self) -> None:
+    def __init__(self, of_tenant: TenantRefusals | None = None) -> None:
+        self._of_tenant = of_tenant or TenantRefusals()
         self.reads = self.writes = self.administration = 0
         self.refusals = dict.fromkeys(ROUTER_REFUSALS, 0)
         self.addresses: dict[str, float] = {}
@@ -37,14 +71,16 @@ class KeyMeter:
         if len(self.addresses) > 2 * ADDRESSES_MAX:
             self.addresses = self._latest()
 
-    def refused(self, refusal: Refusal) -> bool:
-        """Count a rejection if its cause is a quota, overload or a missing permission. Return whether it was
-        counted."""
+    def refused(self, refusal: Refusal, operations: int = 1) -> bool:
+        """Count failed operations if the cause is a quota, overload, an outage or a missing permission. Return whether
+        they were counted."""
         cause = _CAUSES.get(refusal.code, refusal.quota)
-        if cause not in self.refusals:
-            return False
-        self.refusals[cause] += 1
-        return True
+        if cause in self.refusals:
+            self.refusals[cause] += operations
+            self._of_tenant.all[cause] += operations
+        elif cause in ROUTER_CAUSES:
+            self._of_tenant.add(cause, operations)
+        return cause in ROUTER_CAUSES
 
     def take(self, key: str, unix_offset_s: float) -> KeyCounts:
         """Return the counts and the client addresses that were added since the last call."""
@@ -60,6 +96,7 @@ class KeyMeter:
 class _TenantMeter:
     def __init__(self, now: float) -> None:
         self.keys: dict[str, KeyMeter] = {}
+        self.refusals = TenantRefusals()
         self.of_dropped = 0
         self.samples = ((now, 0), (now, 0))
         """The time and the operation count at the last two ticks. The rate is measured from the older sample."""
@@ -82,14 +119,25 @@ class Meters:
         The meter remains the same object for as long as the key is valid.
         """
         now = self._clock()
-        tenant = self.tenants.get(principal.tenant)
-        if tenant is None:
-            tenant = self.tenants[principal.tenant] = _TenantMeter(now)
+        tenant = self.tenants.get(principal.tenant) or self._add(principal.tenant)
         meter = tenant.keys.get(principal.key)
         if meter is None:
-            meter = tenant.keys[principal.key] = KeyMeter()
+            meter = tenant.keys[principal.key] = KeyMeter(tenant.refusals)
         meter.seen(host, now)
         return meter
+
+    def _add(self, number: int) -> _TenantMeter:
+        tenant = self.tenants[number] = _TenantMeter(self._clock())
+        return tenant
+
+    def refused(self, number: int, cause: str, operations: int = 1) -> None:
+        """Count a tenant's operations that were rejected before their API key was used."""
+        (self.tenants.get(number) or self._add(number)).refusals.add(cause, operations)
+
+    def refusals(self, number: int) -> dict[str, int]:
+        """Return the number of the tenant's operations that this router has failed, by cause."""
+        tenant = self.tenants.get(number)
+        return dict.fromkeys(ROUTER_CAUSES, 0) if tenant is None else tenant.refusals.all.copy()
 
     @contextmanager
     def administration(self, principal: Principal, host: str) -> Iterator[None]:
@@ -105,8 +153,8 @@ class Meters:
             if refusal is None or not meter.refused(refusal):
                 meter.administration += 1
 
-    def take(self, number: int, unix_s: float, keys_max: int) -> TenantReport | None:
-        """Return the usage of a tenant's keys since the last call, or None if no key was used.
+    def take(self, number: int, unix_s: float, keys_max: int) -> FullTenantReport | None:
+        """Return the usage of a tenant's keys since the last call, or None if there is nothing to report.
 
         At most ``keys_max`` keys are returned. The others are left for the next call.
         """
@@ -114,20 +162,21 @@ class Meters:
         if tenant is None:
             return None
         used = [key for key, meter in tenant.keys.items() if meter.addresses][:keys_max]
-        if not used:
+        refusals = tenant.refusals.take()
+        if not used and refusals == NO_CAUSES:
             return None
         since, operations = tenant.samples[0]
         rate = round((tenant.operations - operations) / max(now - since, 1.0))
-        return TenantReport(number, rate, [tenant.keys[key].take(key, unix_s - now) for key in used])
+        return FullTenantReport(number, rate, [tenant.keys[key].take(key, unix_s - now) for key in used], refusals)
 
-    def tick(self, is_valid: Callable[[str], object]) -> None:
+    def tick(self, is_valid: Callable[[str], object], existing: Container[int] = ()) -> None:
         """Start the next interval for measuring rates, and drop the meters of revoked API keys once all their usage has
-        been reported."""
+        been reported. A tenant without meters is dropped unless it is in ``existing``."""
         now = self._clock()
         for number, tenant in list(self.tenants.items()):
             tenant.samples = (tenant.samples[1], (now, tenant.operations))
             for key in [key for key, meter in tenant.keys.items() if not meter.addresses and not is_valid(key)]:
                 meter = tenant.keys.pop(key)
                 tenant.of_dropped += meter.reads + meter.writes
-            if not tenant.keys:
+            if not tenant.keys and number not in existing:
                 del self.tenants[number]

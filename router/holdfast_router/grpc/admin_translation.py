@@ -245,6 +245,8 @@ def usage_of(usage: asked.TenantUsage) -> pb.TenantUsage:
         wait=_percentiles_of(usage.wait),
         hold=_percentiles_of(usage.hold),
         handover=_percentiles_of(usage.handover),
+        timeouts=usage.timeouts,
+        failed=[pb.NamedCount(name=name, count=count) for name, count in usage.failed.items()],
     )
 
 

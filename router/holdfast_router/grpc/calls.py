@@ -197,6 +197,7 @@ class Calls:
         key = caller.principal.key
         counted = self._address_limit.enter(caller.address)
         if not counted and not priority:
+            self._operations.count_overloaded(caller.tenant)
             raise Overloaded("too many calls are in flight from this address", BUSY_RETRY_MS)
         self._under_way.setdefault(key, {})[task] = None
         try:

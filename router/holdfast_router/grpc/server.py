@@ -83,7 +83,11 @@ class GrpcServer:
         self, operations: Operations, directory: Directory, ready: Callable[[], bool], tracer: Tracer | None = None
     ) -> None:
         calls = Calls(
-            operations, directory, AddressLimit(CALLS_MAX, CALLS_PER_ADDRESS_MAX), CallLimit(CALLS_MAX), tracer
+            operations,
+            directory,
+            AddressLimit(CALLS_MAX, CALLS_PER_ADDRESS_MAX),
+            CallLimit(CALLS_MAX, operations.count_overloaded),
+            tracer,
         )
         services = (LockService(operations), SessionService(operations), AdminService(operations))
         # Set grpcio's own limit so high that ours always apply first. grpcio rejects calls without giving a reason, and

@@ -17,9 +17,8 @@ from starlette.responses import HTMLResponse, Response, StreamingResponse
 from starlette.types import ASGIApp, Receive, Scope, Send
 
 from holdfast.errors import BadMessage, HoldfastError, Unavailable, after_a_change
-from holdfast.protocol.errors import Forbidden
-from holdfast.protocol.tenants import OPERATOR
-from holdfast.servers.telemetry.metrics import Instruments
+from holdfast.protocol.tenants import OPERATOR, Principal
+from holdfast.servers.telemetry.metrics import MEDIA_TYPE, Instruments
 
 from ..meta.directory import Gone
 from ..operations import Caller, Operations
@@ -41,6 +40,8 @@ from .responses import Answer
 from .routing import Routes, RouteSpec
 
 T = TypeVar("T")
+TenantPage = Callable[[Principal, str], Awaitable[bytes]]
+"""Returns the metrics of a caller's tenant, given the caller and its address."""
 
 REQUESTS_MAX: Final = 16_384
 """The maximum number of requests in flight, including those that wait for a lock."""
@@ -86,6 +87,7 @@ class Application:
         ready: Callable[[], bool],
         whole: Callable[[], bool],
         metrics: Instruments,
+        tenant_metrics: TenantPage,
         tracer: Tracer,
         console: ConsoleRoutes,
         cors_origins: Iterable[str] = (),
@@ -94,14 +96,15 @@ class Application:
         self._ready = ready
         self._whole = whole
         self._metrics = metrics
+        self._tenant_metrics = tenant_metrics
         self._tracer = tracer
         self.stopping = False
         """True once the router is shutting down and rejects new requests."""
         self._is_closed = False
-        self._arriving = ArrivingBodies()
-        self._first_answers = FirstAnswers()
+        self._arriving = ArrivingBodies(operations.count_overloaded)
+        self._first_answers = FirstAnswers(on_refused=operations.count_overloaded)
         self._holdings: dict[Holding, None] = {}
-        self._call_limit = CallLimit(REQUESTS_MAX)
+        self._call_limit = CallLimit(REQUESTS_MAX, operations.count_overloaded)
         self._under_way: dict[asyncio.Task[Any], str] = {}
         """The task of each request in flight, mapped to the id of its API key."""
         self._ended: dict[asyncio.Task[Any], HoldfastError] = {}
@@ -198,10 +201,12 @@ class Application:
         return responses.json_of({"ok": True})
 
     async def _exposition(self, request: Request) -> ASGIApp:
-        """Serve the Prometheus metrics. They cover all tenants, so only the operator may read them."""
-        if self._caller(request).tenant != OPERATOR:
-            raise Forbidden("metrics cover all tenants: use an operator API key")
-        media_type, body = await self._metrics.page(request.field(b"accept"))
+        """Serve Prometheus metrics: this router's to the operator, and to a tenant its own for the whole cluster."""
+        caller = self._caller(request)
+        if caller.tenant == OPERATOR:
+            media_type, body = await self._metrics.page(request.field(b"accept"))
+        else:
+            media_type, body = MEDIA_TYPE, await self._tenant_metrics(caller.principal, caller.address)
         return Response(body, media_type=media_type, headers=responses.HEADERS)
 
     async def _document(self, request: Request) -> ASGIApp:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Final
 
@@ -20,7 +20,9 @@ SMALL_BODY_BYTES: Final = 4 << 10
 
 
 class ArrivingBodies:
-    def __init__(self) -> None:
+    def __init__(self, on_refused: Callable[[int], None] = lambda tenant: None) -> None:
+        """Create the limit. ``on_refused`` is called with the tenant of each request that is rejected."""
+        self._on_refused = on_refused
         self._bytes: Counter[int] = Counter()
         """The number of bytes received so far, by tenant."""
 
@@ -38,6 +40,7 @@ class ArrivingBodies:
             self._bytes[tenant] += more
             if size > SMALL_BODY_BYTES and self._bytes[tenant] > TENANT_BYTES_MAX:
                 text = f"this tenant's incomplete request bodies exceed {TENANT_BYTES_MAX} bytes on this router"
+                self._on_refused(tenant)
                 raise Overloaded(text, BUSY_RETRY_MS)
             return message
 

@@ -108,7 +108,9 @@ class _OfTenant:
 class FirstAnswers:
     """The cache of responses to requests that have an Idempotency-Key."""
 
-    def __init__(self) -> None:
+    def __init__(self, on_refused: Callable[[int], None] = lambda tenant: None) -> None:
+        """Create the cache. ``on_refused`` is called with the tenant of each request for which there is no room."""
+        self._on_refused = on_refused
         self._entries: OrderedDict[bytes, _Entry] = OrderedDict()
         """The cache entries by request id, in order of arrival."""
         self._tenants: dict[int, _OfTenant] = {}
@@ -189,6 +191,7 @@ class FirstAnswers:
         mine = self._tenants.setdefault(caller.tenant, _OfTenant())
         if mine.under_way >= UNDER_WAY_PER_TENANT_MAX:
             text = f"{UNDER_WAY_PER_TENANT_MAX} requests with an Idempotency-Key are in flight for this tenant"
+            self._on_refused(caller.tenant)
             raise Overloaded(text, BUSY_RETRY_MS)
         if mine.answered and (len(mine.answered) >= KEPT_PER_TENANT_MAX or len(self._entries) >= KEPT_MAX):
             self._forget(next(iter(mine.answered)))

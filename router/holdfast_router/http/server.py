@@ -16,7 +16,7 @@ from holdfast.servers.telemetry.metrics import Instruments
 
 from ..operations import Operations
 from ..traces.tracer import Tracer
-from .application import Application, ConsoleRoutes
+from .application import Application, ConsoleRoutes, TenantPage
 from .connection import HttpConnection
 
 FAREWELL_S: Final = 1.0
@@ -38,6 +38,7 @@ class HttpServer:
         ready: Callable[[], bool],
         whole: Callable[[], bool],
         metrics: Instruments,
+        tenant_metrics: TenantPage,
         tracer: Tracer,
         console: ConsoleRoutes,
         tls: Certificates | None = None,
@@ -48,6 +49,7 @@ class HttpServer:
             ready=ready,
             whole=whole,
             metrics=metrics,
+            tenant_metrics=tenant_metrics,
             tracer=tracer,
             console=console,
             cors_origins=cors_origins,

@@ -268,6 +268,7 @@ class Directory:
         if not self.is_confirmed and tenant.number != OPERATOR:
             raise Unavailable(_NOT_REACHED)
         if tenant.state != TenantState.ACTIVE:
+            self.meters.refused(tenant.number, "forbidden")
             raise _suspended(tenant)
         return Principal(tenant.number, key.id, KeyRole(key.role), key.prefix)
 

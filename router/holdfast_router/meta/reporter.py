@@ -11,7 +11,7 @@ from typing import Final
 
 from holdfast.protocol.errors import HoldfastError, Unavailable
 from holdfast.protocol.frames import Kind, Options, Status, encode
-from holdfast.protocol.levels import COORDINATING
+from holdfast.protocol.levels import COORDINATING, HARDENED
 from holdfast.protocol.messages import GroupRole
 from holdfast.protocol.usage import KEYS_PER_REPORT_MAX, REPORT_EVERY_MS, RouterReport, TenantReport
 
@@ -49,7 +49,7 @@ class KeyReporter:
     async def _run(self) -> None:
         while True:
             await asyncio.sleep(REPORT_EVERY_MS / 1000)
-            self._meters.tick(self._directory.key)
+            self._meters.tick(self._directory.key, self._directory.tenants)
             # A failed report is resent in the next round, and the watchdog logs that the meta group is unreachable.
             with contextlib.suppress(HoldfastError):
                 await self.report(self._meters.tenants, TRY_S)
@@ -64,6 +64,8 @@ class KeyReporter:
                 while parts := self._take(left):
                     # Usage from before the upgrade to this level is discarded, as it is in the lock groups.
                     if level is not None and level >= COORDINATING:
+                        if level < HARDENED:
+                            parts = [TenantReport(part.tenant, part.rate, part.keys) for part in parts]
                         self._seq += 1
                         self._unanswered = RouterReport(self._identity, self._seq, parts)
                         await self._send()
@@ -72,12 +74,13 @@ class KeyReporter:
 
     def _take(self, left: list[int]) -> list[TenantReport]:
         """Collect as much usage as fits into one report, and remove the fully collected tenants from ``left``."""
-        parts, room = [], KEYS_PER_REPORT_MAX
+        parts: list[TenantReport] = []
+        room = KEYS_PER_REPORT_MAX
         while left and room:
             part = self._meters.take(left[-1], time.time(), room)
             if part is not None:
                 parts.append(part)
-                room -= len(part.keys)
+                room -= len(part.keys) or 1
             if room:
                 left.pop()
         return parts

@@ -228,9 +228,11 @@ class CallLimit:
     priority operations.
 
     ``total_max`` is the limit across all tenants. Calls that wait or watch count for their whole duration.
+    ``on_refused`` is called with the tenant of each call that is rejected.
     """
 
-    def __init__(self, total_max: int) -> None:
+    def __init__(self, total_max: int, on_refused: Callable[[int], None] = lambda tenant: None) -> None:
+        self._on_refused = on_refused
         reserved = total_max // RESERVE_PART
         self._open = _Slots(total_max - reserved)
         self._reserve = _Slots(reserved)
@@ -244,6 +246,7 @@ class CallLimit:
             return CallSlot(self._open, tenant)
         if priority and self._reserve.enter(tenant):
             return CallSlot(self._reserve, tenant)
+        self._on_refused(tenant)
         raise Overloaded("too many calls are in flight on this router, in total or for this tenant", BUSY_RETRY_MS)
 
 

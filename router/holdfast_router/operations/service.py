@@ -167,10 +167,20 @@ class Operations:
             del use  # The traceback of an error keeps this frame.
             self._count(caller, asked, outcome)
 
+    def count_refused(self, caller: Caller, error: HoldfastError) -> None:
+        """Count a request that was rejected before it could be run as an operation."""
+        self._meters.use(caller.principal, caller.address).refused(refusal_of(error))
+
+    def count_overloaded(self, tenant: int) -> None:
+        """Count a tenant's request for which an interface had no room."""
+        self._meters.refused(tenant, "overloaded")
+
     def _count(self, caller: Caller, asked: Struct, outcome: object) -> None:
         """Add a finished or rejected request to the usage counters of the caller's API key."""
         meter = self._meters.use(caller.principal, caller.address)
-        if isinstance(outcome, Refusal) and meter.refused(outcome):
+        if isinstance(outcome, Refusal) and meter.refused(
+            outcome, len(asked.operations) if isinstance(asked, Batch) else 1
+        ):
             return
         if isinstance(asked, Batch):
             for one, result in zip_longest(asked.operations, outcome if isinstance(outcome, list) else ()):
@@ -335,6 +345,7 @@ class Operations:
             asked = replace(asked, operations=[one for at, one in enumerate(asked.operations) if at not in refused])
         results = await self._admitted(caller, asked, lambda _, batch: self._batch(callers, batch))
         for at, error in refused.items():
+            self.count_refused(caller, error)
             results.insert(at, error)
         return results
 

@@ -152,14 +152,14 @@ class ClientConnection:
     def unwatched(self, group: int, request: int, refusal: Refusal) -> None:
         self.refuse(group, request, refusal)
 
-    def refuse_without_penalty(self, group: int, request: int, refusal: Refusal) -> None:
+    def refuse_without_penalty(self, group: int, request: int, refusal: Refusal, operations: int = 1) -> None:
         """Reject a request without counting it as an early retry."""
         self.connection.send(Msg.REFUSED, group, request, encode(refusal))
-        if self.meter.refused(refusal):
+        if self.meter.refused(refusal, operations):
             self.meter.seen(self.host, asyncio.get_running_loop().time())
 
-    def refuse(self, group: int, request: int, refusal: Refusal) -> None:
-        self.refuse_without_penalty(group, request, refusal)
+    def refuse(self, group: int, request: int, refusal: Refusal, operations: int = 1) -> None:
+        self.refuse_without_penalty(group, request, refusal, operations)
         if refusal.retry_after_ms and not self.penalized and not self.is_router:
             loop = asyncio.get_running_loop()
             if self.retry_abuse.refused(group, refusal.retry_after_ms, loop.time()):
@@ -168,11 +168,11 @@ class ClientConnection:
                 loop.call_later(PENALTY_S, self._end_penalty)
 
     def refuse_for_load(
-        self, group: int, request: int, refusal: Refusal, kind: int, time_left_s: float, size: int
+        self, group: int, request: int, refusal: Refusal, kind: int, time_left_s: float, size: int, operations: int = 1
     ) -> None:
         """Reject a batch like :meth:`refuse`. While the client is penalized for retrying too early, remember the error
         and reuse it for similar batches."""
-        self.refuse(group, request, refusal)
+        self.refuse(group, request, refusal, operations)
         if self.penalized:
             self.retry_abuse.remember(refusal, group, kind, time_left_s, size)
 

@@ -140,7 +140,7 @@ class Requests:
             refusal = caller.retry_abuse.same_refusal(group, kind, time_left_s, len(data))
             if refusal is not None:
                 self._count_refused(dispatch, tenant.number, refusal, operations)
-                caller.refuse(group, request, refusal)
+                caller.refuse(group, request, refusal, operations)
                 return
         batch = PendingBatch(
             caller, request, kind, data, now + time_left_s, operations=operations,
@@ -155,7 +155,7 @@ class Requests:
         refusal = dispatch.send_queues[kind].refusal(batch) if dispatch.unanswered else None
         if refusal is not None:
             self._count_refused(dispatch, tenant.number, refusal, operations)
-            caller.refuse_for_load(group, request, refusal, kind, time_left_s, len(data))
+            caller.refuse_for_load(group, request, refusal, kind, time_left_s, len(data), operations)
             if batch.trace is not None:
                 tracer.end_batch(batch, caller.connection, refusal)
             return
@@ -262,16 +262,16 @@ class Requests:
         """Send a rejection. If an outage is the cause, delay it instead of penalizing the whole connection."""
         is_outage = refusal.code == Code.UNAVAILABLE or self._groups.of_locks[group].is_stalled
         if not (is_outage and refusal.retry_after_ms):
-            caller.refuse(group, batch.request, refusal)
+            caller.refuse(group, batch.request, refusal, batch.operations)
             return
         delay_s = min(REFUSAL_DELAY_S, batch.deadline - REFUSAL_MARGIN_S - self._loop.time())
         if delay_s <= 0 or caller.outstanding >= STALLED_OUTSTANDING_MAX:
-            caller.refuse_without_penalty(group, batch.request, refusal)
+            caller.refuse_without_penalty(group, batch.request, refusal, batch.operations)
             return
         caller.asked()
         left_ms = max(refusal.retry_after_ms - int(1000 * delay_s), 1)
         delayed = msgspec.structs.replace(refusal, retry_after_ms=left_ms)
-        self._loop.call_later(delay_s, _send_delayed, caller, group, batch.request, delayed)
+        self._loop.call_later(delay_s, _send_delayed, caller, group, batch.request, delayed, batch.operations)
 
     def _count_refused(self, dispatch: GroupDispatch, tenant: int, refusal: Refusal, operations: int) -> None:
         """Count operations that were rejected because of overload. The tenant is not charged for them."""
@@ -463,10 +463,10 @@ class Requests:
             self._tracer.end_batch(batch, caller.connection, outcome.answers or outcome.refusal, took_s)
 
 
-def _send_delayed(caller: ClientConnection, group: int, request: int, refusal: Refusal) -> None:
+def _send_delayed(caller: ClientConnection, group: int, request: int, refusal: Refusal, operations: int) -> None:
     caller.answered()
     if not caller.connection.closed:
-        caller.refuse_without_penalty(group, request, refusal)
+        caller.refuse_without_penalty(group, request, refusal, operations)
 
 
 NO_SLOT: Final = b"\xff\xff"

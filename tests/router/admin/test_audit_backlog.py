@@ -16,6 +16,7 @@ from holdfast_router.admin import audit
 from holdfast_router.admin.audit import Auditor
 from holdfast_router.dispatch.records import Outcome, PendingBatch
 from holdfast_router.meta.directory import Directory
+from holdfast_router.peers import Peers
 from holdfast_router.sdk.connection import ClientConnection
 from tests.shard.machine.driver import Op, section
 from tests.support.tenants import meta_of
@@ -37,6 +38,7 @@ class Router:
             draw=bytes,
             upgrade=cast(Any, None),
             roles=list,
+            peers=Peers("router"),
             handovers=cast(Any, None),
         )
         self._caller = ClientConnection(Connection(lambda c, k, g, r, body: None, lambda c, e: None))

@@ -166,7 +166,7 @@ class Instruments:
         for metric in self._observed():
             lines += _metric_lines(metric, openmetrics)
         for name, measured, description in self._histograms:
-            lines += _histogram_lines(name.replace(".", "_"), measured(), description, openmetrics and self._exemplars)
+            lines += histogram_lines(name.replace(".", "_"), measured(), description, openmetrics and self._exemplars)
         if openmetrics:
             lines.append("# EOF\n")
         return "".join(lines).encode(errors="replace")
@@ -206,10 +206,11 @@ def _metric_lines(metric: Metric, openmetrics: bool) -> Iterator[str]:
     yield f"# HELP {family} {metric.description}\n# TYPE {family} {kind}\n"
     for point in metric.data.data_points:
         if isinstance(point, NumberDataPoint):
-            yield _sample(name, point.attributes or {}, point.value)
+            yield sample_line(name, point.attributes or {}, point.value)
 
 
-def _histogram_lines(name: str, measured: Measured, description: str, exemplars: bool) -> Iterator[str]:
+def histogram_lines(name: str, measured: Measured, description: str, exemplars: bool) -> Iterator[str]:
+    """Yield a histogram in the Prometheus text format."""
     yield f"# HELP {name} {description}\n# TYPE {name} histogram\n"
     for labels, durations in measured:
         counts = list(accumulate(durations.counts))
@@ -221,8 +222,8 @@ def _histogram_lines(name: str, measured: Measured, description: str, exemplars:
                 span = f'trace_id="{one.trace_id:032x}",span_id="{one.span_id:016x}"'
                 line = f"{line[:-1]} # {{{span}}} {one.seconds} {one.unix_s:.3f}\n"
             yield line
-        yield _sample(f"{name}_count", labels, counts[-1])
-        yield _sample(f"{name}_sum", labels, durations.sum_s)
+        yield sample_line(f"{name}_count", labels, counts[-1])
+        yield sample_line(f"{name}_sum", labels, durations.sum_s)
 
 
 def _histogram_point(
@@ -256,7 +257,8 @@ def _pairs(labels: Mapping[str, object]) -> str:
     return ",".join(f'{key.replace(".", "_")}="{str(labels[key]).translate(_ESCAPED)}"' for key in sorted(labels))
 
 
-def _sample(name: str, labels: Mapping[str, object], value: float) -> str:
+def sample_line(name: str, labels: Mapping[str, object], value: float) -> str:
+    """Return one sample in the Prometheus text format."""
     pairs = _pairs(labels)
     return f"{name}{{{pairs}}} {float(value)}\n" if pairs else f"{name} {float(value)}\n"
 

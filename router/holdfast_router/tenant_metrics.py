@@ -1,0 +1,218 @@
+"""The metrics that a tenant scrapes with its own API key. They cover the whole cluster and no other tenant.
+
+Every router must return the same series, and a counter must never fall, because Prometheus would take that for a
+restart and count the whole value again. Therefore:
+
+- Counters come from the replicated usage totals, through linearizable reads, and are never cached.
+- A sum over groups is omitted while one of the groups does not respond.
+- What only one process knows has a label for that process, and is omitted while the process does not respond.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Iterable, Mapping
+from typing import Any, Final
+
+from msgspec import Struct
+
+from holdfast.protocol.errors import Forbidden, Overloaded
+from holdfast.protocol.frames import Reason
+from holdfast.protocol.limits import BUSY_RETRY_MS
+from holdfast.protocol.tenants import Principal, Tenant
+from holdfast.protocol.usage import ROUTER_CAUSES, GroupUsage, Reported
+from holdfast.servers.telemetry.histogram import Durations
+from holdfast.servers.telemetry.metrics import histogram_lines, sample_line
+
+from .admin.usage import TOTALS_BOUNDS_MS, UsageAdmin, column_sums, group_sums, is_key_shown, router_refusals
+from .admission.limiter import ADMITTED, OUTCOMES
+from .dispatch.nodes import NodeConnections
+from .meta.directory import Directory
+from .peers import Peers, Query
+
+SCRAPES_MAX: Final = 256
+SCRAPES_PER_TENANT_MAX: Final = 8
+"""The number of scrapes that may be in flight on one router, in total and for one tenant."""
+NODE_TIMEOUT_S: Final = 1.0
+
+_USED: Final = ("held", "waiters", "sessions")
+_TOTALS_BOUNDS_S: Final = tuple(bound / 1000 for bound in TOTALS_BOUNDS_MS)
+_ENDS: Final = tuple(reason for reason in Reason if Reason.RELEASED <= reason <= Reason.CANCELLED)
+
+
+class _OfRouter(Struct, array_like=True, frozen=True):
+    """What one router has measured for a tenant since it started."""
+
+    requests: list[int]
+    requests_s: float
+
+
+_OF_ROUTER: Final = Query("tenant metrics", int, _OfRouter)
+
+
+class _Page:
+    """A page in the Prometheus text format on which every series has the label of one tenant."""
+
+    def __init__(self, tenant: str) -> None:
+        self._tenant = {"tenant": tenant}
+        self.lines: list[str] = []
+
+    def numbers(self, name: str, text: str, samples: Iterable[tuple[Mapping[str, object], float]]) -> None:
+        """Add a counter if ``name`` ends in ``_total``, and otherwise a gauge."""
+        name, kind = f"holdfast_{name}", "counter" if name.endswith("_total") else "gauge"
+        self.lines.append(f"# HELP {name} {text}\n# TYPE {name} {kind}\n")
+        self.lines += (sample_line(name, {**self._tenant, **labels}, value) for labels, value in samples)
+
+    def number(self, name: str, text: str, value: float) -> None:
+        self.numbers(name, text, [({}, value)])
+
+    def by(self, label: str, name: str, text: str, values: Mapping[str, float]) -> None:
+        self.numbers(name, text, (({label: key}, value) for key, value in values.items()))
+
+    def histogram(self, name: str, text: str, measured: Iterable[tuple[Mapping[str, object], Durations]]) -> None:
+        labelled = (({**self._tenant, **labels}, durations) for labels, durations in measured)
+        self.lines += histogram_lines(f"holdfast_{name}", labelled, text, exemplars=False)
+
+
+class TenantMetrics:
+    """Builds the page of one tenant.
+
+    Args:
+        directory: The source of the tenants and their quotas.
+        usage: Reads the replicated usage totals.
+        peers: The other routers.
+        nodes: The connections to the nodes.
+        requests: This router's request durations, by tenant.
+        charge: Counts an administrative request of a tenant, or raises ``Throttled``.
+    """
+
+    def __init__(
+        self,
+        directory: Directory,
+        usage: UsageAdmin,
+        peers: Peers,
+        nodes: NodeConnections,
+        *,
+        requests: Mapping[int, Durations],
+        charge: Callable[[int], None],
+    ) -> None:
+        self._directory = directory
+        self._usage = usage
+        self._peers = peers
+        self._nodes = nodes
+        self._requests = requests
+        self._charge = charge
+        self._scraping: list[int] = []
+        """The tenant of each scrape in flight."""
+        peers.serve(_OF_ROUTER, self._of_router)
+
+    def _of_router(self, tenant: int) -> _OfRouter:
+        requests = self._requests.get(tenant) or Durations()
+        return _OfRouter(requests.counts, requests.sum_s)
+
+    async def page(self, principal: Principal, address: str) -> bytes:
+        """Return the metrics of the caller's tenant. Raises ``Forbidden``, ``Throttled`` or ``Overloaded``."""
+        number = principal.tenant
+        with self._directory.meters.administration(principal, address):
+            self._charge(number)
+            if principal.prefix:
+                raise Forbidden("metrics cover all lock names of a tenant: use an API key without a name prefix")
+            if len(self._scraping) >= SCRAPES_MAX or self._scraping.count(number) >= SCRAPES_PER_TENANT_MAX:
+                raise Overloaded("too many scrapes are in flight, in total or for this tenant", BUSY_RETRY_MS)
+            self._scraping.append(number)
+            try:
+                return await self._page(self._directory.tenants[number], principal)
+            finally:
+                self._scraping.remove(number)
+
+    async def _page(self, tenant: Tenant, principal: Principal) -> bytes:
+        number, nodes = tenant.number, list(self._nodes.addresses)
+        (reported, groups, all_reported), routers, statuses = await asyncio.gather(
+            self._usage.available(number),
+            self._peers.gather(_OF_ROUTER, number),
+            asyncio.gather(*(self._nodes.status(node, NODE_TIMEOUT_S, [number]) for node in nodes)),
+        )
+        page = _Page(tenant.id)
+        missing = {
+            "groups": groups is None,
+            "meta": reported is None,
+            "nodes": None in statuses,
+            "routers": bool(routers.missing or self._peers.unlisted(self._directory.routers)) or not all_reported,
+        }
+        page.by("missing", "tenant_metrics_partial", "Whether figures from this source are missing", missing)
+        quotas = {quota: getattr(tenant.quotas, quota) for quota in (*_USED, "rate")}
+        page.by("quota", "tenant_quota", "A tenant's limit, by quota", quotas)
+        used = dict(zip(_USED, column_sums(group.used for group in groups), strict=False)) if groups else {}
+        used |= {"rate": reported.rate} if reported else {}
+        page.by("quota", "tenant_used", "A tenant's current usage in the whole cluster, by quota", used)
+        if reported is not None:
+            _add_routers(page, reported, is_key_shown(tenant, principal))
+        if groups is not None:
+            _add_groups(page, groups)
+        page.histogram(
+            "tenant_request_seconds",
+            "Time from the arrival of an admitted batch to its response, excluding waits for locks",
+            (
+                ({"router": router.identity}, _durations(each.requests, each.requests_s))
+                for router, each in routers.responses.items()
+            ),
+        )
+        page.histogram(
+            "tenant_handover_seconds",
+            "Time from receiving a release to sending the next grant",
+            (({"node": status["node"]}, _handovers(status, number)) for status in statuses if status is not None),
+        )
+        return "".join(page.lines).encode()
+
+
+def _add_routers(page: _Page, reported: Reported, is_shown: Callable[[str], bool]) -> None:
+    refusals = router_refusals(reported)
+    reads, writes, *_ = reported.counts
+    outcomes = {ADMITTED: reads + writes} | {cause: refusals[cause] for cause in OUTCOMES if cause in ROUTER_CAUSES}
+    text = "Operations admitted, or rejected by a tenant quota or because of overload"
+    page.by("outcome", "admission_operations_total", text, outcomes)
+    text = "Operations that routers rejected or could not complete, by reason"
+    page.by("reason", "tenant_refusals_total", text, refusals)
+    kinds = ("read", "write", "administration", "refused")
+    page.numbers(
+        "key_operations_total",
+        "Operations by API key",
+        (
+            ({"key": each.key, "kind": kind}, count)
+            for each in reported.keys
+            if is_shown(each.key)
+            for kind, count in zip(kinds, (*each.counts[:3], sum(each.counts[3:])), strict=True)
+        ),
+    )
+
+
+def _add_groups(page: _Page, groups: list[GroupUsage]) -> None:
+    sums = group_sums(groups)
+    totals = sums.totals
+    page.number("tenant_writes_total", "Operations written to the log", totals.writes)
+    page.number("tenant_grants_total", "Locks granted", totals.grants)
+    page.number("tenant_lock_seconds_total", "Total time for which locks were held", totals.lock_ms / 1000)
+    ends = {reason.name.lower(): totals.ends[reason] for reason in _ENDS}
+    page.by("reason", "tenant_holds_ended_total", "Holds that have ended, by reason", ends)
+    text = "Operations that groups rejected, by exceeded quota"
+    page.by("quota", "tenant_quota_refusals_total", text, sums.refusals)
+    page.number("tenant_timeouts_total", "Acquires whose wait timed out", sums.timeouts)
+    text = "Other acquires that found the lock held and were not granted, by reason"
+    page.by("reason", "tenant_acquires_failed_total", text, sums.failed)
+    waits = _durations(totals.waits, totals.waited_ms / 1000, _TOTALS_BOUNDS_S)
+    page.histogram("tenant_wait_seconds", "Time that acquires waited, whether or not they were granted", [({}, waits)])
+    holds = _durations(totals.holds, totals.held_ms / 1000, _TOTALS_BOUNDS_S)
+    page.histogram("tenant_hold_seconds", "Time for which each lock was held", [({}, holds)])
+
+
+def _handovers(status: Mapping[str, Any], tenant: int) -> Durations:
+    """Return the hand-overs that one node has measured. Nodes of earlier releases do not report their total time."""
+    groups = status["groups"]
+    counts = column_sums(group.get("handovers", {}).get(tenant, ()) for group in groups)
+    return _durations(counts, sum(group.get("handover_s", {}).get(tenant, 0.0) for group in groups))
+
+
+def _durations(counts: list[int], sum_s: float, bounds_s: tuple[float, ...] | None = None) -> Durations:
+    durations = Durations() if bounds_s is None else Durations(bounds_s)
+    durations.counts, durations.sum_s = counts or durations.counts, sum_s
+    return durations
