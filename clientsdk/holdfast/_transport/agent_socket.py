@@ -15,6 +15,7 @@ from holdfast.core.agent_refusals import error_of
 from holdfast.core.runtime import REQUEST_MAX
 from holdfast.errors import HoldfastError
 from holdfast.protocol.agent import AgentMsg, Lost, decode_lock_refusal, decode_lost
+from holdfast.protocol.deadlocks import REPORT_EVERY_MS
 from holdfast.protocol.messages import Msg, Refusal
 from holdfast.protocol.stream import HEADER_BYTES, Splitter, open_socket, pack
 
@@ -42,7 +43,10 @@ class AgentConnection:
         limit_s: float,
         on_lost: Callable[[Lost], None],
         on_throttled: Callable[[Refusal], None] = lambda refusal: None,
+        on_wait: Callable[[], None] = lambda: None,
     ) -> None:
+        """Connect. ``on_wait`` is called in the waiting thread once a second until a response arrives."""
+        self._on_wait = on_wait
         self._stream = open_socket(path, 0, limit_s)
         self._stream.setblocking(True)
         self._readable = select.poll()
@@ -71,7 +75,7 @@ class AgentConnection:
             answer = self._handle(number, data)
         while answer is None:
             left_ms = until_ms - boottime_ms()
-            if self._readable.poll(max(min(left_ms, SILENCE_S * 1000), 0.0)):
+            if self._wait(min(left_ms, SILENCE_S * 1000)):
                 is_pinged = False
                 answer = self._receive(number)
             elif left_ms <= 0 or is_pinged:
@@ -80,6 +84,15 @@ class AgentConnection:
                 is_pinged = True
                 self._send(pack(Msg.PING, 0, 0, b""), until_ms)
         return error_of(decode_lock_refusal(answer[1])) if answer[0] == _REFUSED else answer[1]
+
+    def _wait(self, limit_ms: float) -> bool:
+        """Wait for data, and return whether any has arrived."""
+        while limit_ms > REPORT_EVERY_MS:
+            if self._readable.poll(REPORT_EVERY_MS):
+                return True
+            limit_ms -= REPORT_EVERY_MS
+            self._on_wait()
+        return bool(self._readable.poll(max(limit_ms, 0.0)))
 
     def post(self, kind: int, body: bytes) -> bool:
         self._send(_HEADER.pack(len(body), kind, 0, 0) + body, 0.0)

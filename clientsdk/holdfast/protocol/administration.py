@@ -12,6 +12,7 @@ import msgspec
 from msgspec import Meta, Struct
 
 from .changes import DeleteTenant, ResumeTenant, RevokeKey, SuspendTenant
+from .deadlocks import DeadlockInfo
 from .frames import decoder
 from .limits import TOKEN_MAX
 from .process_info import ProcessInfo
@@ -211,6 +212,12 @@ class ListContended(Struct, frozen=True, tag="lock.contended", forbid_unknown_fi
     limit: Whole = 20
 
 
+class ListDeadlocks(Struct, frozen=True, tag="lock.deadlocks", forbid_unknown_fields=True):
+    """List the current deadlocks and those of the last hour. Returns :class:`DeadlockList`."""
+
+    tenant: str = ""
+
+
 class UnmarkLock(Struct, frozen=True, tag="lock.unmark", forbid_unknown_fields=True):
     """Remove the gate, window and offer marks of a name. Returns :class:`Done`."""
 
@@ -241,6 +248,7 @@ AdminRequest = (
     | ListKeyUsage
     | ShowHistory
     | ListContended
+    | ListDeadlocks
     | UnmarkLock
 )
 
@@ -255,6 +263,7 @@ LOOKS = (
     ListKeyUsage,
     ShowHistory,
     ListContended,
+    ListDeadlocks,
 )
 """The read-only request types."""
 
@@ -513,6 +522,15 @@ class ContendedList(Struct, frozen=True):
     """The groups that did not respond. Their locks are missing from the list."""
 
 
+class DeadlockList(Struct, frozen=True):
+    """The deadlocks of a tenant."""
+
+    tenant: str
+    """The tenant id."""
+    deadlocks: list[DeadlockInfo]
+    """Up to 100 deadlocks: the current ones first, and otherwise the newest first."""
+
+
 class LockList(Struct, frozen=True):
     """One page of locks. ``cursor`` is empty on the last page."""
 
@@ -687,6 +705,7 @@ AdminResult = (
     | KeyUsageList
     | LockHistory
     | ContendedList
+    | DeadlockList
 )
 
 

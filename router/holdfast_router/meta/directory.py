@@ -21,6 +21,7 @@ import msgspec
 from holdfast.protocol.errors import (
     Forbidden,
     HoldfastError,
+    InvalidArgument,
     NotFound,
     OutcomeUnknown,
     Throttled,
@@ -30,6 +31,7 @@ from holdfast.protocol.errors import (
 from holdfast.protocol.keys import DIGEST_BYTES, SALT_BYTES, SECRET_CHARS, is_secret_of, split_key
 from holdfast.protocol.limits import FAILED_LOGINS_BURST, KEYS_MAX, META_SILENCE_S
 from holdfast.protocol.messages import NO_NEW_WORK, Beat, MetaDelta, MetaRecord
+from holdfast.protocol.names import slot_of
 from holdfast.protocol.tenants import OPERATOR, ApiKey, KeyRole, Principal, Quotas, Tenant, TenantState
 from holdfast.servers.connections import FailedLogins
 
@@ -282,6 +284,13 @@ class Directory:
         if tenant is None or home not in (OPERATOR, tenant.number):
             raise NotFound(f"there is no tenant {text!r}")
         return tenant
+
+    def place(self, tenant: int, name: str) -> tuple[int, int]:
+        """Return the group and the slot to which a tenant's lock name belongs."""
+        if self.record is None:
+            raise InvalidArgument("this router has not received the slot table yet: try again")
+        slot = slot_of(tenant, name)
+        return int.from_bytes(self.record.table.groups[2 * slot : 2 * slot + 2], "little"), slot
 
     def _check_known(self) -> None:
         if self.record is None:
