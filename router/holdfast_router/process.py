@@ -155,8 +155,10 @@ class Router:
             longest_ttl_ms=lambda tenant: self.directory.quotas[tenant].ttl_ms,
         )
         self._console = Console(
-            formation.secret, self.operations, self.directory, self.limiter, self._status, self.tracer
-        )
+            formation.secret, self.operations, self.directory, self._status, limiter=self.limiter, tracer=self.tracer,
+            peers=self.peers, callers=self._listener.callers,
+        )  # fmt: skip
+        self._console.activity.start()
         self._tenant_metrics = TenantMetrics(
             self.directory, self._auditor.usage, self.peers, self._node_connections, requests=self.tracer.durations,
             charge=self._auditor.admin_limiter.check,
@@ -190,7 +192,6 @@ class Router:
             lambda: (Observation(count, {"outcome": outcome}) for outcome, count in counts.items()),
             "Sampled requests that were traced, or skipped because of the trace rate limit",
         )
-        self._console.activity.start()
         return instruments
 
     def _tenant_id(self, number: int) -> str:

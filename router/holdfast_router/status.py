@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+from collections import Counter
 from collections.abc import Callable, Collection, Sequence
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from holdfast.protocol.frames import encode
 from holdfast.protocol.messages import Msg
@@ -64,8 +65,8 @@ class ClusterStatus:
             await asyncio.shield(self._gathered())
         return self._whole
 
-    async def usage(self, tenants: Sequence[int], groups: Collection[int]) -> dict[int, Amounts]:
-        """Return each tenant's held locks, waiters and sessions, summed over ``groups``.
+    async def usage(self, tenants: Sequence[int], groups: Collection[int]) -> dict[int, GroupFigures]:
+        """Return each tenant's usage and failures, summed over ``groups``.
 
         The result is empty if no replica of one of the groups responds. Any replica can provide the numbers, so no
         leader is needed.
@@ -80,8 +81,7 @@ class ClusterStatus:
                     newest[group["group"]] = group
         if not newest.keys() >= set(groups):
             return {}
-        parts = [newest[group]["usage"] for group in groups]
-        return {tenant: _sum([part[tenant] for part in parts]) for tenant in tenants}
+        return {tenant: _figures(tenant, [newest[group] for group in groups]) for tenant in tenants}
 
     async def handovers(self, tenants: Sequence[int]) -> dict[int, list[list[int]]]:
         """Return the hand-over latency histograms that each replica recorded as a leader, by tenant.
@@ -151,9 +151,20 @@ def _without_figures(router: RouterRecord) -> dict[str, Any]:
     return {"name": router.name, "address": router.address, "up": up, "reported": False}
 
 
-def _sum(amounts: list[Amounts]) -> Amounts:
-    held, waiters, sessions = (sum(column) for column in zip(*amounts, strict=True))
-    return held, waiters, sessions
+class GroupFigures(NamedTuple):
+    """What the groups know about a tenant."""
+
+    used: Amounts
+    failures: dict[str, int]
+    """The running totals of timeouts, and of refusals by quota."""
+
+
+def _figures(tenant: int, groups: list[dict[str, Any]]) -> GroupFigures:
+    held, waiters, sessions = (sum(column) for column in zip(*(each["usage"][tenant] for each in groups), strict=True))
+    failures: Counter[str] = Counter()
+    for group in groups:
+        failures.update(group.get("failures", {}).get(tenant, {}))
+    return GroupFigures((held, waiters, sessions), failures)
 
 
 _OF_NODE: Final = ("node", "up")

@@ -1,25 +1,23 @@
 """The recent request rates and quota usage of each tenant on this router, for the console's live charts.
 
-Rates come from the same counters as the metrics. Quota usage comes from the nodes. They are queried at every sample for
-tenants that are being viewed in the console, and less often for all other active tenants.
+Rates come from the same counters as the metrics. Quota usage, timeouts and the groups' refusals come from the nodes.
+They are queried at every sample for tenants that are being viewed in the console or whose operations fail, and less
+often for all other active tenants.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections import deque
+from collections import Counter
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
 from itertools import islice
 from typing import Final
 
-from msgspec import Struct
+from ..admission.limiter import ADMITTED, RateLimiter
+from ..meta.directory import Directory
+from ..status import Amounts, GroupFigures
+from .history import EVERY_S, History
 
-from ..admission.limiter import OUTCOMES
-from ..status import Amounts
-
-EVERY_S: Final = 2.0
-KEPT: Final = 150
-"""The number of samples kept per tenant, which covers five minutes."""
 TENANTS_KEPT: Final = 512
 """The maximum number of tenants whose samples are kept. Beyond it, a tenant's samples are kept only while the tenant is
 being viewed in the console."""
@@ -31,43 +29,43 @@ WATCHED_MAX: Final = 1000
 ALL_EVERY: Final = 5
 """The interval, in samples, at which the nodes are queried for the quota usage of all tenants with stored samples."""
 
-Counts = tuple[int, ...]
-"""The number of operations with each outcome, in the order of ``OUTCOMES``."""
-_NONE: Final = (0,) * len(OUTCOMES)
-
-
-class Sample(Struct, frozen=True, array_like=True):
-    at: int
-    """The sequence number of the sample. Samples without requests or changes in usage are omitted."""
-    counts: Counts
-    used: Amounts | None
-    """The quota usage, or None if it is unknown because a group is not responding."""
+Counts = dict[str, int]
+"""The number of operations with each outcome."""
 
 
 class Activity:
     """Samples tenant activity. ``counts`` holds the running totals of operations by tenant and outcome, and ``usage``
-    queries the nodes for quota usage."""
+    queries the nodes. ``is_new`` returns whether a tenant was created moments ago."""
 
     def __init__(
         self,
         counts: Mapping[int, Mapping[str, int]],
-        usage: Callable[[list[int]], Awaitable[dict[int, Amounts]]],
+        usage: Callable[[list[int]], Awaitable[dict[int, GroupFigures]]],
+        is_new: Callable[[int], bool],
     ) -> None:
         self._counts = counts
         self._usage = usage
+        self._is_new = is_new
         self._loop = asyncio.get_running_loop()
         self.now = 0
         """The sequence number of the latest sample."""
+        self.on_sample: Callable[[], None] = lambda: None
         self._before: dict[int, Counts] = {}
         self._others: Iterator[int] = iter(())
         """The tenants that remain to be checked for activity. Some of them are checked each time a sample is taken."""
-        self._samples: dict[int, deque[Sample]] = {}
+        self._samples: dict[int, History] = {}
         """The samples of each tenant, starting with the tenant that has been idle the longest."""
+        self._dropped_at = 0
+        """The latest sample at which the operations of some tenant were discarded for lack of room."""
         self._watched: dict[int, int] = {}
         """The tenants that are being viewed in the console, each with the sample number at which it stops counting as
         viewed. The earliest comes first."""
         self._used: dict[int, Amounts] = {}
         """The quota usage of the tenants that have samples or are being viewed."""
+        self._failures: dict[int, Counts] = {}
+        """The groups' totals of timeouts and refusals at the last query, for the same tenants."""
+        self._failed: dict[int, Counter[str]] = {}
+        """The increase of those totals since the last sample."""
         self._asking: asyncio.Task[None] | None = None
         self._timer: asyncio.TimerHandle | None = None
 
@@ -80,20 +78,23 @@ class Activity:
         if self._asking is not None:
             self._asking.cancel()
 
-    async def watch(self, tenants: Iterable[int]) -> None:
-        """Mark these tenants as being viewed, and fetch the quota usage of those that were not marked already."""
-        new = []
+    def watch(self, tenants: Iterable[int]) -> None:
+        """Mark these tenants as being viewed."""
         for tenant in islice(tenants, WATCHED_MAX):
-            if self._watched.pop(tenant, None) is None:
-                new.append(tenant)
+            self._watched.pop(tenant, None)
             self._watched[tenant] = self.now + WATCHED
         while len(self._watched) > WATCHED_MAX:
             del self._watched[next(iter(self._watched))]
+
+    async def watch_usage(self, tenants: list[int]) -> None:
+        """Mark these tenants as being viewed, and fetch the quota usage of those for which it may not be current."""
+        new = [tenant for tenant in tenants[:WATCHED_MAX] if tenant not in self._watched or tenant not in self._used]
+        self.watch(tenants)
         if new:
             await self._ask(new)
 
-    def of(self, tenant: int) -> list[Sample]:
-        return list(self._samples.get(tenant, ()))
+    def of(self, tenant: int) -> History:
+        return self._samples.get(tenant) or History(self._dropped_at)
 
     def used(self, tenant: int) -> Amounts | None:
         return self._used.get(tenant)
@@ -104,37 +105,42 @@ class Activity:
 
     def sample(self) -> None:
         self.now += 1
+        self.on_sample()
         for tenant in [tenant for tenant, until in self._watched.items() if until <= self.now]:
             del self._watched[tenant]
             if tenant not in self._samples:
-                self._used.pop(tenant, None)
+                self._forget_usage(tenant)
+        known = set(self._samples)
         for tenant, counts in self._changes().items():
             self._note(tenant, counts)
+        self._failed.clear()
         if self._asking is None or self._asking.done():
-            asked = self._watched.keys() | (self._samples.keys() if self.now % ALL_EVERY == 0 else ())
+            asked = self._watched.keys() | (
+                self._samples.keys() if self.now % ALL_EVERY == 0 else self._samples.keys() - known
+            )
             if asked:
                 self._asking = asyncio.create_task(self._ask(list(asked)), name="tenants' usage")
 
     def _changes(self) -> dict[int, Counts]:
         """Return the operation counts since the last sample, for each tenant whose counts or usage have changed."""
-        if len(self._before) > len(self._counts):
-            self._forget_deleted()
-        found = {}
+        active = set(self._counts)
+        self._forget_deleted(active)
+        found: dict[int, Counts] = {}
         for tenant in self._samples.keys() | self._watched.keys():
-            samples = self._samples.get(tenant)
-            if samples is None or samples[-1].used != self._used.get(tenant):
-                found[tenant] = _NONE
+            history = self._samples.get(tenant)
+            if history is None or history.used != self._used.get(tenant) or tenant in self._failed:
+                found[tenant] = {}
             if asked := self._asked(tenant):
                 found[tenant] = asked
         # Checking 10,000 tenants at once would delay requests.
-        if len(self._counts) <= OTHERS_LOOKED_AT:
-            found |= {tenant: asked for tenant in self._counts if (asked := self._asked(tenant))}
+        if len(active) <= OTHERS_LOOKED_AT:
+            found |= {tenant: asked for tenant in active if (asked := self._asked(tenant))}
         else:
             others = list(islice(self._others, OTHERS_LOOKED_AT))
             if not others:
-                self._others = iter(list(self._counts))
+                self._others = iter(active)
             # It is unknown when these tenants sent their requests, so record no counts.
-            found |= {tenant: _NONE for tenant in others if self._asked(tenant)}
+            found |= {tenant: {} for tenant in others if self._asked(tenant)}
         return found
 
     def _asked(self, tenant: int) -> Counts | None:
@@ -142,36 +148,70 @@ class Activity:
         counts = self._counts.get(tenant)
         if counts is None:
             return None
-        now, before = tuple(counts.values()), self._before.get(tenant, _NONE)
-        if now == before:
+        before = self._before.get(tenant, {})
+        if counts == before:
             return None
-        self._before[tenant] = now
-        return tuple(new - old for new, old in zip(now, before, strict=True))
+        self._before[tenant] = dict(counts)
+        return dict(Counter(counts) - Counter(before))
 
-    def _forget_deleted(self) -> None:
-        for deleted in self._before.keys() - self._counts.keys():
+    def _forget_deleted(self, active: set[int]) -> None:
+        for deleted in self._before.keys() - active:
             del self._before[deleted]
             self._samples.pop(deleted, None)
-            self._used.pop(deleted, None)
+            self._forget_usage(deleted)
+
+    def _forget_usage(self, tenant: int) -> None:
+        self._used.pop(tenant, None)
+        self._failures.pop(tenant, None)
 
     def _note(self, tenant: int, counts: Counts) -> None:
-        samples = self._samples.pop(tenant, None)
-        if samples is None:
-            samples = deque(maxlen=KEPT)
+        history = self._samples.pop(tenant, None)
+        if history is None:
+            history = History(self._dropped_at)
             if len(self._samples) >= TENANTS_KEPT:
+                self._dropped_at = self.now
                 idlest = next(iter(self._samples))
-                if self._samples[idlest][-1].at >= self.now - 1 and tenant not in self._watched:
+                if self._samples[idlest].last >= self.now - 1 and tenant not in self._watched:
                     return  # All tracked tenants are active, so evicting one would only cause churn.
                 del self._samples[idlest]
                 if idlest not in self._watched:
-                    self._used.pop(idlest, None)
-        samples.append(Sample(self.now, counts, self._used.get(tenant)))
-        self._samples[tenant] = samples
+                    self._forget_usage(idlest)
+        history.add(self.now, counts, self._failed.get(tenant, {}), self._used.get(tenant))
+        self._samples[tenant] = history
 
     async def _ask(self, tenants: list[int]) -> None:
         found = await self._usage(tenants)
         for tenant in tenants:
             if tenant in found:
-                self._used[tenant] = found[tenant]
+                self._used[tenant] = found[tenant].used
+                self._note_failures(tenant, Counter(found[tenant].failures))
             else:
                 self._used.pop(tenant, None)
+
+    def _note_failures(self, tenant: int, totals: Counter[str]) -> None:
+        # It is unknown when the failures before the first query occurred, unless the tenant is new.
+        before = Counter(self._failures.get(tenant, {} if self._is_new(tenant) else totals))
+        self._failures[tenant] = dict(before | totals)  # A lagging replica may report lower totals.
+        if added := totals - before:
+            self._failed.setdefault(tenant, Counter()).update(added)
+            self.watch([tenant])
+
+
+class RouterCounts(Mapping[int, Mapping[str, int]]):
+    """This router's running totals of admitted and refused operations, by tenant."""
+
+    def __init__(self, limiter: RateLimiter, directory: Directory) -> None:
+        self._limiter = limiter
+        self._directory = directory
+
+    def __getitem__(self, tenant: int) -> Counts:
+        if tenant not in self._limiter.counts and tenant not in self._directory.meters.tenants:
+            raise KeyError(tenant)
+        admitted = self._limiter.counts.get(tenant, {}).get(ADMITTED, 0)
+        return {ADMITTED: admitted, **self._directory.meters.refusals(tenant)}
+
+    def __iter__(self) -> Iterator[int]:
+        return iter(self._limiter.counts.keys() | self._directory.meters.tenants.keys())
+
+    def __len__(self) -> int:
+        return sum(1 for _ in self)

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 from hashlib import blake2b
 from heapq import nlargest
 from importlib import resources
-from time import monotonic
+from time import monotonic, time
 from typing import Annotated, Final
 
 import msgspec
@@ -18,10 +18,10 @@ from starlette.types import ASGIApp
 
 from holdfast.protocol import administration as admin
 from holdfast.protocol.administration import TenantInfo, info_of
-from holdfast.protocol.errors import Forbidden
+from holdfast.protocol.errors import Forbidden, Throttled
 from holdfast.protocol.limits import LIST_PAGE_MAX
 from holdfast.protocol.redact import redacted
-from holdfast.protocol.tenants import OPERATOR, Principal
+from holdfast.protocol.tenants import DEFAULT_PLAN, OPERATOR, PLANS, Principal
 
 from ..admission.limiter import RateLimiter
 from ..dispatch.groups import META_GROUP
@@ -31,21 +31,27 @@ from ..http.routing import RouteSpec
 from ..meta.directory import Directory
 from ..operations import Caller, Operations
 from ..operations.requests import Asked, Prefix
-from ..status import Amounts, ClusterStatus
+from ..peers import Peers
+from ..sdk.connection import ClientConnection
+from ..status import Amounts, ClusterStatus, GroupFigures
 from ..traces.tracer import Tracer
-from .activity import EVERY_S, KEPT, Activity, Sample
+from .activity import Activity, RouterCounts
+from .charts import Chart, ClusterActivity
+from .connections import ClusterConnections, ConnectionQuery
 from .health import Health
+from .history import RangeName
+from .recipes import FINDERS, Recipe
+from .routers import Coverage, Routers
 from .sign_in import PATH, SignIn
-from .traces import TraceList, TraceQuery, select
+from .traces import ClusterTraces, TraceQuery
 
 PAGES_LOOKED_AT: Final = 10
-"""The number of lock list pages that are scanned to find the locks with the most waiters."""
+"""The number of lock list pages that one request scans for waiters or recipes."""
 AWAITED_SHOWN: Final = 50
-EVERY_MS: Final = int(EVERY_S * 1000)
+NEW_S: Final = 60
+"""The age up to which a tenant's charts include the failures from before this router first queried the groups."""
 SIGN_IN_BYTES_MAX: Final = 1024
 """The size limit of a sign-in request. It is small because these requests are unauthenticated."""
-AVERAGED: Final = 5
-"""The number of samples over which the console's tenant list averages its figures."""
 
 _TYPES: Final = {"html": "text/html", "css": "text/css", "js": "text/javascript", "svg": "image/svg+xml"}
 _SECURITY: Final = {
@@ -72,8 +78,17 @@ class _OfTenant(Asked, frozen=True, kw_only=True):
     """The tenant id, or empty for the caller's own tenant."""
 
 
+class _OfRange(_OfTenant, frozen=True, kw_only=True):
+    range: RangeName | None = None
+
+
 class _Awaited(_OfTenant, frozen=True, kw_only=True):
     prefix: Prefix = ""
+
+
+class _OfRecipe(_Awaited, frozen=True, kw_only=True):
+    kind: Recipe
+    cursor: Annotated[str, Meta(max_length=4096)] = ""
 
 
 class _Page(Asked, frozen=True, kw_only=True):
@@ -91,28 +106,17 @@ class SignedIn(Struct, frozen=True):
 
 class TenantActivity(Struct, frozen=True):
     tenant: TenantInfo
-    used: Amounts | None
-    every_ms: int
-    now: int
-    """The sequence number of the latest sample."""
-    kept: int
-    routers: int
-    samples: list[Sample]
-
-
-class TenantUse(Struct, frozen=True):
-    tenant: TenantInfo
-    used: Amounts | None
-    samples: list[Sample]
-    """The most recent samples."""
+    used: Amounts | None = None
+    recent: dict[str, float] = {}
+    """The current operations per second through all routers, by outcome."""
+    chart: Chart | None = None
+    coverage: Coverage | None = None
 
 
 class TenantsActivity(Struct, frozen=True):
-    tenants: list[TenantUse]
+    tenants: list[TenantActivity]
     cursor: str
-    now: int
-    averaged: int = AVERAGED
-    every_ms: int = EVERY_MS
+    coverage: Coverage
 
 
 class Console:
@@ -123,17 +127,23 @@ class Console:
         secret: str,
         operations: Operations,
         directory: Directory,
-        limiter: RateLimiter,
         status: ClusterStatus,
+        *,
+        limiter: RateLimiter,
         tracer: Tracer,
+        peers: Peers,
+        callers: Callable[[], Iterable[ClientConnection]],
     ) -> None:
         self._sign_in = SignIn(secret, directory.authenticate, directory.principal)
         self._operations = operations
         self._directory = directory
         self._status = status
-        self._tracer = tracer
         self._health = Health()
-        self.activity = Activity(limiter.counts, self._usage)
+        self.activity = Activity(RouterCounts(limiter, directory), self._usage, self._is_new)
+        self._routers = Routers(peers, lambda: directory.routers, monotonic)
+        self._all_activity = ClusterActivity(self._routers, self.activity)
+        self._all_traces = ClusterTraces(self._routers, tracer)
+        self._all_connections = ClusterConnections(self._routers, callers, lambda: directory.tenants)
 
     def caller(self, request: Request) -> Caller:
         """Return the signed-in caller. Raises ``Unauthenticated`` or ``Forbidden``."""
@@ -152,6 +162,9 @@ class Console:
         yield "GET", f"{PATH}/activity", self._activity
         yield "GET", f"{PATH}/awaited", self._awaited
         yield "GET", f"{PATH}/traces", self._traces
+        yield "GET", f"{PATH}/connections", self._connections
+        yield "GET", f"{PATH}/recipes", self._recipes
+        yield "GET", f"{PATH}/plans", self._plans
         yield "GET", f"{PATH}/tenants", self._tenants
         yield "GET", f"{PATH}/cluster", self._cluster
 
@@ -182,61 +195,83 @@ class Console:
     # Data.
 
     async def _activity(self, request: Request) -> ASGIApp:
-        caller, asked = self.caller(request), read_query(request, _OfTenant)
+        caller, asked = self._charged(request), read_query(request, _OfRange)
         tenant = self._directory.visible(caller.tenant, asked.tenant)
-        activity = self.activity
         # The counts cover all of the tenant's locks, so an API key that is limited to a prefix may not see them.
-        sees_all = not caller.principal.prefix
-        if sees_all:
-            await activity.watch([tenant.number])
-        found = TenantActivity(
-            info_of(tenant),
-            activity.used(tenant.number) if sees_all else None,
-            EVERY_MS,
-            activity.now,
-            KEPT,
-            self._directory.routers,
-            activity.of(tenant.number) if sees_all else [],
-        )
-        return json_of(found)
+        if caller.principal.prefix:
+            return json_of(TenantActivity(info_of(tenant)))
+        found = await self._all_activity.figures([tenant.number], asked.range, operator=caller.tenant == OPERATOR)
+        used = self.activity.used(tenant.number)
+        return json_of(TenantActivity(info_of(tenant), used, found.recent[0], found.chart, found.coverage))
 
     async def _awaited(self, request: Request) -> ASGIApp:
         """Return the locks with the most waiters from the first pages of the lock list. This is the fallback for
         clusters that do not sample contention."""
         caller, asked = self.caller(request), read_query(request, _Awaited)
-        found: list[admin.LockDetail] = []
-        cursor, looked_at = "", 0
-        for _ in range(PAGES_LOOKED_AT):
+        locks, cursor = await self._scan(caller, asked, "")
+        found = nlargest(AWAITED_SHOWN, (lock for lock in locks if lock.waiters), key=lambda lock: lock.waiters)
+        return json_of({"locks": found, "looked_at": len(locks), "whole": not cursor})
+
+    async def _recipes(self, request: Request) -> ASGIApp:
+        caller, asked = self.caller(request), read_query(request, _OfRecipe)
+        locks, cursor = await self._scan(caller, asked, asked.cursor)
+        return json_of({"found": FINDERS[asked.kind](locks), "looked_at": len(locks), "cursor": cursor})
+
+    async def _scan(self, caller: Caller, asked: _Awaited, cursor: str) -> tuple[list[admin.LockDetail], str]:
+        """Return the next pages of the lock list, and the cursor after them. Each page is charged."""
+        locks: list[admin.LockDetail] = []
+        for pages in range(PAGES_LOOKED_AT):
             listed = admin.ListLocks(asked.tenant, asked.prefix, cursor, LIST_PAGE_MAX)
-            page = await self._operations.administer(caller, listed)
+            try:
+                page = await self._operations.administer(caller, listed)
+            except Throttled:
+                if pages:
+                    break
+                raise
             assert isinstance(page, admin.LockList)
-            looked_at += len(page.locks)
-            awaited = (lock for lock in page.locks if lock.waiters)
-            found = nlargest(AWAITED_SHOWN, [*found, *awaited], key=lambda lock: lock.waiters)
+            locks += page.locks
             cursor = page.cursor
             if not cursor:
                 break
-        return json_of({"locks": found, "looked_at": looked_at, "whole": not cursor})
+        return locks, cursor
 
     async def _traces(self, request: Request) -> ASGIApp:
-        caller, asked = self.caller(request), read_query(request, TraceQuery)
-        of_all = caller.tenant == OPERATOR and not asked.tenant
-        tenant = None if of_all else self._directory.visible(caller.tenant, asked.tenant).number
-        recent = self._tracer.recent
-        found = recent.find(tenant, asked.id) if asked.id else recent.latest(tenant)
-        traces, more = select(found, asked, caller.principal.prefix, operator=caller.tenant == OPERATOR)
-        return json_of(TraceList(traces, more, self._tracer.ratio, self._directory.routers))
+        caller, asked = self._charged(request), read_query(request, TraceQuery)
+        tenant, prefix = self._searched(caller, asked.tenant), caller.principal.prefix
+        return json_of(await self._all_traces.search(asked, tenant, prefix, operator=caller.tenant == OPERATOR))
+
+    async def _connections(self, request: Request) -> ASGIApp:
+        caller, asked = self._charged(request), read_query(request, ConnectionQuery)
+        tenant = self._searched(caller, asked.tenant)
+        return json_of(await self._all_connections.search(asked, tenant, caller.principal))
+
+    def _searched(self, caller: Caller, tenant: str) -> int | None:
+        """Return the number of the tenant that a search covers, or None if the operator searches all tenants."""
+        if caller.tenant == OPERATOR and not tenant:
+            return None
+        return self._directory.visible(caller.tenant, tenant).number
+
+    def _charged(self, request: Request) -> Caller:
+        """Return the signed-in caller, after charging its tenant for a query to all routers."""
+        caller = self.caller(request)
+        with self._directory.meters.administration(caller.principal, caller.address):
+            self._routers.charge(caller.tenant)
+        return caller
+
+    async def _plans(self, request: Request) -> ASGIApp:
+        self._operator(request)
+        return json_of({"plans": list(PLANS), "default": DEFAULT_PLAN})
 
     async def _tenants(self, request: Request) -> ASGIApp:
         caller, asked = self._operator(request), read_query(request, _Page)
         page = await self._operations.administer(caller, admin.ListTenants(asked.cursor))
         assert isinstance(page, admin.TenantPage)
-        await self.activity.watch(tenant.number for tenant in page.tenants)
-        return json_of(TenantsActivity([self._use(tenant) for tenant in page.tenants], page.cursor, self.activity.now))
-
-    def _use(self, tenant: TenantInfo) -> TenantUse:
-        used, samples = self.activity.used(tenant.number), self.activity.of(tenant.number)
-        return TenantUse(tenant, used, samples[-AVERAGED:])
+        found = await self._all_activity.figures([tenant.number for tenant in page.tenants], None, operator=True)
+        rows = [
+            TenantActivity(tenant, self.activity.used(tenant.number), recent)
+            for tenant, recent in zip(page.tenants, found.recent, strict=True)
+        ]
+        return json_of(TenantsActivity(rows, page.cursor, found.coverage))
 
     async def _cluster(self, request: Request) -> ASGIApp:
         """Return the cluster status. It includes the configured group members, because a node that is down cannot
@@ -253,7 +288,11 @@ class Console:
             raise Forbidden("this page covers all tenants: sign in with an operator API key")
         return caller
 
-    async def _usage(self, tenants: list[int]) -> dict[int, Amounts]:
+    def _is_new(self, number: int) -> bool:
+        tenant = self._directory.tenants.get(number)
+        return tenant is not None and time() - tenant.created_ms / 1000 < NEW_S
+
+    async def _usage(self, tenants: list[int]) -> dict[int, GroupFigures]:
         record = self._directory.record
         groups = [group.group for group in record.groups if group.group != META_GROUP] if record is not None else []
         return await self._status.usage(tenants, groups)

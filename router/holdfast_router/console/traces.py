@@ -1,20 +1,27 @@
-"""Prepares recent traces for the console. It hides data that the API key may not see, and makes times relative to the
-start of the request."""
+"""Searches the recent traces of all routers for the console. It hides data that the API key may not see, and makes
+times relative to the start of the request."""
 
 from __future__ import annotations
 
 from collections.abc import Iterable
-from itertools import islice
+from itertools import accumulate
 from time import time_ns
 from typing import Annotated, Final, Literal
 
 from msgspec import Meta, Struct
+from msgspec.structs import replace
 
+from holdfast.protocol.administration import Whole
+from holdfast.protocol.frames import encode
 from holdfast.protocol.limits import NAME_BYTES_MAX
+from holdfast.protocol.relay import PAYLOAD_BYTES_MAX
 from holdfast.servers.telemetry.tracing import Attributes
 
 from ..operations.requests import Asked
+from ..peers import Query
 from ..traces.recent import Trace
+from ..traces.tracer import Tracer
+from .routers import Coverage, Routers, name_of
 
 TRACES_SHOWN_MAX: Final = 50
 ID_CHARS_MAX: Final = 256
@@ -33,6 +40,13 @@ class TraceQuery(Asked, frozen=True, kw_only=True):
     """The root span id, which selects one of several requests with the same ``id``."""
     lock: Annotated[str, Meta(max_length=NAME_BYTES_MAX)] = ""
     only: Literal["", "waited", "failed"] = ""
+    min_ms: Annotated[float, Meta(ge=0)] = 0
+    max_ms: Annotated[float, Meta(ge=0)] | None = None
+    """The bounds of the duration, both inclusive."""
+    since_ms: Whole = 0
+    until_ms: Whole | None = None
+    """The Unix times at or after which, and before which, the request started."""
+    order: Literal["newest", "oldest", "longest", "shortest"] = "newest"
 
 
 class SpanView(Struct, frozen=True):
@@ -65,13 +79,55 @@ class TraceView(Struct, frozen=True):
     at_ms: int
     took_ms: float
     spans: list[SpanView]
+    router: str = ""
 
 
 class TraceList(Struct, frozen=True):
     traces: list[TraceView]
     more: bool
     ratio: float
-    routers: int
+    coverage: Coverage
+
+
+class _Search(Struct, frozen=True):
+    query: TraceQuery
+    tenant: int | None
+    prefix: str
+    operator: bool
+
+
+class _Found(Struct, frozen=True):
+    traces: list[TraceView]
+    more: bool
+
+
+_SEARCH: Final = Query("console.traces", _Search, _Found)
+
+
+class ClusterTraces:
+    """Searches the traces of all routers, and responds to the searches of the others."""
+
+    def __init__(self, routers: Routers, tracer: Tracer) -> None:
+        self._routers = routers
+        self._tracer = tracer
+        routers.peers.serve(_SEARCH, self._own)
+
+    async def search(self, query: TraceQuery, tenant: int | None, prefix: str, *, operator: bool) -> TraceList:
+        """Return the first matches among the traces of a tenant, or of all tenants if ``tenant`` is None."""
+        gathered = await self._routers.peers.gather(_SEARCH, _Search(query, tenant, prefix, operator))
+        found = [
+            replace(trace, router=name_of(router, operator))
+            for router, each in gathered.responses.items()
+            for trace in each.traces
+        ]
+        found.sort(key=lambda trace: _rank(query, trace.at_ms, trace.took_ms))
+        more = len(found) > TRACES_SHOWN_MAX or any(each.more for each in gathered.responses.values())
+        return TraceList(found[:TRACES_SHOWN_MAX], more, self._tracer.ratio, self._routers.coverage(gathered, operator))
+
+    def _own(self, search: _Search) -> _Found:
+        recent, query = self._tracer.recent, search.query
+        traces = recent.find(search.tenant, query.id) if query.id else recent.latest(search.tenant)
+        return _Found(*select(traces, query, search.prefix, operator=search.operator))
 
 
 def select(
@@ -79,8 +135,30 @@ def select(
 ) -> tuple[list[TraceView], bool]:
     """Return the first matching traces that the caller may see, given its API key's lock name prefix. Also return
     whether more traces match."""
-    found = list(islice((trace for trace in traces if _matches(trace, query, prefix)), TRACES_SHOWN_MAX + 1))
-    return [_view(trace, prefix, operator) for trace in found[:TRACES_SHOWN_MAX]], len(found) > TRACES_SHOWN_MAX
+    now_ns = time_ns()
+    timed = ((_times(trace, now_ns), trace) for trace in traces if _matches(trace, query, prefix))
+    found = [(times, trace) for times, trace in timed if _is_in_bounds(query, *times)]
+    found.sort(key=lambda each: _rank(query, *each[0]))
+    views = [_view(trace, prefix, operator, now_ns) for _, trace in found[:TRACES_SHOWN_MAX]]
+    fitting = sum(size <= PAYLOAD_BYTES_MAX // 2 for size in accumulate(len(encode(view)) for view in views))
+    return views[:fitting], len(found) > fitting
+
+
+def _times(trace: Trace, now_ns: int) -> tuple[int, float]:
+    """Return the Unix time at which the request started and its duration so far, both in milliseconds."""
+    start_ns = min(span.start_ns for span in trace.spans)
+    end_ns = max(max(span.end_ns or now_ns, span.start_ns) for span in trace.spans)
+    return start_ns // 1_000_000, (end_ns - start_ns) / 1e6
+
+
+def _is_in_bounds(query: TraceQuery, at_ms: int, took_ms: float) -> bool:
+    if at_ms < query.since_ms or (query.until_ms is not None and at_ms >= query.until_ms):
+        return False
+    return took_ms >= query.min_ms and (query.max_ms is None or took_ms <= query.max_ms)
+
+
+def _rank(query: TraceQuery, at_ms: int, took_ms: float) -> float:
+    return {"newest": -at_ms, "oldest": at_ms, "longest": -took_ms, "shortest": took_ms}[query.order]
 
 
 def _matches(trace: Trace, query: TraceQuery, prefix: str) -> bool:
@@ -97,8 +175,8 @@ def _has_failed(trace: Trace) -> bool:
     return any(span.error for span in trace.spans)
 
 
-def _view(trace: Trace, prefix: str, operator: bool) -> TraceView:
-    now_ns, start_ns = time_ns(), min(span.start_ns for span in trace.spans)
+def _view(trace: Trace, prefix: str, operator: bool, now_ns: int) -> TraceView:
+    start_ns, (at_ms, took_ms) = min(span.start_ns for span in trace.spans), _times(trace, now_ns)
     # Callers choose their own span ids, so accept only an earlier span as a parent. This prevents cycles.
     positions: dict[int, int] = {}
     spans: list[SpanView] = []
@@ -130,7 +208,7 @@ def _view(trace: Trace, prefix: str, operator: bool) -> TraceView:
         outcome=trace.outcome,
         contended=trace.contended,
         failed=_has_failed(trace),
-        at_ms=start_ns // 1_000_000,
-        took_ms=max(span.start_ms + span.took_ms for span in spans),
+        at_ms=at_ms,
+        took_ms=took_ms,
         spans=spans,
     )

@@ -5,15 +5,20 @@ from __future__ import annotations
 import json
 import secrets
 import socket
+import subprocess
+import sys
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import httpx
 import pytest
 
 from holdfast.cluster import LocalCluster, Shape
+
+if TYPE_CHECKING:
+    from .browser import Browser
 
 ODD_NAMES = ["<b>bold</b>", "a/b?c#d&e=f", "x" * 256, "שלום/עולם", "🔒 deploy 🚀", "100%2F"]
 
@@ -71,6 +76,19 @@ def served() -> Iterator[Served]:
         yield served
 
 
+@contextmanager
+def another_router(cluster: LocalCluster, *arguments: str) -> Iterator[tuple[subprocess.Popen[bytes], dict[str, str]]]:
+    """Run a further router for a cluster. Yield its process and the line in which it reports its addresses."""
+    ports = ("--listen", "127.0.0.1:0", "--http", "127.0.0.1:0", "--grpc", "")
+    command = [sys.executable, "-m", "holdfast_router", "--formation", str(cluster.formation), *ports, *arguments]
+    with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL) as process:
+        try:
+            assert process.stdout is not None
+            yield process, json.loads(process.stdout.readline())
+        finally:
+            process.kill()
+
+
 class Visitor(httpx.Client):
     """An HTTP client that sends requests as a console page does."""
 
@@ -88,3 +106,18 @@ class Visitor(httpx.Client):
 def visitor(served: Served) -> Iterator[Visitor]:
     with Visitor(served) as visitor:
         yield visitor
+
+
+@pytest.fixture(scope="package")
+def shared_browser(served: Served) -> Iterator[Browser]:
+    from .browser import browsing  # noqa: PLC0415 - only browser tests need Selenium
+
+    with browsing(served.origin) as browser:
+        yield browser
+
+
+@pytest.fixture
+def browser(shared_browser: Browser) -> Iterator[Browser]:
+    shared_browser.look()
+    yield shared_browser
+    assert shared_browser.errors() == []

@@ -4,9 +4,13 @@ from __future__ import annotations
 
 import asyncio
 
+import pytest
+
 from holdfast_router.console import activity
-from holdfast_router.console.activity import Activity, Sample
-from holdfast_router.status import Amounts
+from holdfast_router.console.activity import Activity
+from holdfast_router.console.charts import Chart, Series, combine
+from holdfast_router.console.history import RANGES, History, Point, RangeName
+from holdfast_router.status import Amounts, GroupFigures
 
 
 class Tenants:
@@ -18,11 +22,15 @@ class Tenants:
         }
         self.used: dict[int, Amounts] = {}
         self.asked: list[list[int]] = []
-        self.activity = Activity(self.counts, self.usage)
+        self.failures: dict[str, int] = {}
+        self.activity = Activity(self.counts, self.usage, lambda tenant: False)
 
-    async def usage(self, tenants: list[int]) -> dict[int, Amounts]:
+    async def usage(self, tenants: list[int]) -> dict[int, GroupFigures]:
         self.asked.append(sorted(tenants))
-        return {tenant: self.used.get(tenant, (0, 0, 0)) for tenant in tenants}
+        return {tenant: GroupFigures(self.used.get(tenant, (0, 0, 0)), dict(self.failures)) for tenant in tenants}
+
+    def points(self, tenant: int) -> list[Point]:
+        return self.activity.of(tenant).points("5m", 150)
 
     def ask(self, tenant: int, operations: int) -> None:
         self.counts[tenant]["admitted"] += operations
@@ -41,10 +49,10 @@ async def test_samples_without_activity_are_omitted() -> None:
     await tenants.pass_by(3)
     tenants.ask(1, 2)
     await tenants.pass_by()
-    found = tenants.activity.of(1)
-    assert [(one.at, one.counts[0]) for one in found if any(one.counts)] == [(1, 5), (5, 2)]
+    found = tenants.points(1)
+    assert [(one.at, one.counts["admitted"]) for one in found if one.counts] == [(1, 5), (5, 2)]
     assert len(found) <= 3
-    assert tenants.activity.of(2) == []
+    assert tenants.points(2) == []
 
 
 async def test_usage_is_fetched_more_often_for_viewed_tenants() -> None:
@@ -52,7 +60,7 @@ async def test_usage_is_fetched_more_often_for_viewed_tenants() -> None:
     tenants.used[2] = (7, 1, 0)
     for tenant in range(3):
         tenants.ask(tenant, 1)
-    await tenants.activity.watch([2])
+    await tenants.activity.watch_usage([2])
     assert tenants.activity.used(2) == (7, 1, 0)
     await tenants.pass_by(activity.WATCHED + activity.ALL_EVERY)
     assert set(map(tuple, tenants.asked)) == {(2,), (0, 1, 2)}
@@ -67,16 +75,17 @@ async def test_history_is_kept_for_a_limited_number_of_tenants_including_those_b
         for tenant in tenants.counts:
             tenants.ask(tenant, 1)
         await tenants.pass_by()
-    kept = [tenant for tenant in tenants.counts if tenants.activity.of(tenant)]
+    kept = [tenant for tenant in tenants.counts if tenants.points(tenant)]
     assert len(kept) == activity.TENANTS_KEPT
     late = next(tenant for tenant in tenants.counts if tenant not in kept)
-    await tenants.activity.watch([late])
+    await tenants.activity.watch_usage([late])
     await tenants.pass_by()
     tenants.ask(late, 3)
     await tenants.pass_by()
-    last = tenants.activity.of(late)[-1]
-    assert last == Sample(10, (3, 0, 0, 0), (0, 0, 0))
-    assert len([tenant for tenant in tenants.counts if tenants.activity.of(tenant)]) == activity.TENANTS_KEPT
+    last = tenants.points(late)[-1]
+    assert last == Point(10, {"admitted": 3}, {}, (0, 0, 0), (0, 0, 0))
+    assert tenants.activity.of(late).since > 0
+    assert len([tenant for tenant in tenants.counts if tenants.points(tenant)]) == activity.TENANTS_KEPT
 
 
 async def test_viewing_works_for_more_tenants_than_the_history_has_room_for() -> None:
@@ -85,7 +94,7 @@ async def test_viewing_works_for_more_tenants_than_the_history_has_room_for() ->
     def known() -> int:
         return sum(tenants.activity.used(tenant) is not None for tenant in tenants.counts)
 
-    await tenants.activity.watch(tenants.counts)
+    await tenants.activity.watch_usage(list(tenants.counts))
     tenants.activity.sample()
     assert known() == len(tenants.counts)
     await tenants.pass_by(activity.WATCHED + 1)
@@ -99,5 +108,51 @@ async def test_history_of_deleted_tenant_is_removed() -> None:
     await tenants.pass_by()
     del tenants.counts[1]
     await tenants.pass_by()
-    assert tenants.activity.of(1) == []
+    assert tenants.points(1) == []
     assert tenants.activity.used(1) is None
+
+
+async def test_failures_in_the_groups_are_counted_once_from_the_first_query_on() -> None:
+    tenants = Tenants(1)
+    tenants.failures = {"timeouts": 1000}
+    await tenants.activity.watch_usage([0])
+    for totals in ({"timeouts": 1002, "held": 5}, {"timeouts": 1001}, {"timeouts": 1003, "held": 5}):
+        tenants.failures = totals
+        await tenants.pass_by(2)
+    assert [one.failures for one in tenants.points(0) if one.failures] == [{"timeouts": 2, "held": 5}, {"timeouts": 1}]
+
+
+def steady(samples: int, name: RangeName, *, left: int = 0) -> Series:
+    """Return the series of a router that has admitted ten operations per second, and has seen one timeout."""
+    history = History(0)
+    for sample in range(1, samples + 1):
+        history.add(sample, {"admitted": 20}, {"timeouts": 2}, (sample % 7, 0, 0))
+    return Series(samples, 0, left, history.points(name, samples))
+
+
+def known(chart: Chart) -> list[dict[str, float]]:
+    return [rates for rates in chart.rates if rates is not None]
+
+
+@pytest.mark.parametrize("name", RANGES)
+def test_rates_are_summed_over_routers_and_failures_of_groups_are_not(name: RangeName) -> None:
+    chart = combine([steady(1, name), steady(100, name)], name)
+    assert chart.rates[-1] == {"admitted": 20, "timeouts": 1}
+    assert known(chart)[:-1] == [{"admitted": 10, "timeouts": 1}] * ((100 - 1) // RANGES[name].step)
+    assert (chart.totals, chart.lost_ms) == ({"admitted": 2020, "timeouts": 200}, None)
+
+
+def test_history_is_bounded_and_keeps_the_peak_of_each_point() -> None:
+    series = steady(2000, "1h")
+    assert len(series.points) == RANGES["1h"].points + 1
+    assert set(combine([series], "1h").used) == {(6, 0, 0)}
+
+
+def test_idle_time_has_no_operations_and_the_last_usage() -> None:
+    chart = combine([Series(1000, 0, 0, steady(3, "5m").points)], "5m")
+    assert (chart.rates, chart.used) == ([{}] * 150, [(3, 0, 0)] * 150)
+
+
+def test_departed_router_is_reported_only_for_ranges_that_it_affects() -> None:
+    lost = {name: combine([steady(200, name, left=20)], name).lost_ms for name in RANGES}
+    assert lost == {"5m": None, "1h": 360_000, "24h": 360_000}

@@ -9,6 +9,11 @@ from typing import Any
 import httpx
 import pytest
 
+import holdfast.sync
+from holdfast.protocol.errors import Throttled
+from holdfast_router.console.routers import QUERIES_BURST, Routers
+from holdfast_router.peers import Gathered, Peers
+
 from .conftest import ODD_NAMES, Served, Visitor
 
 
@@ -57,9 +62,11 @@ def test_console_enforces_api_key_permissions(served: Served, visitor: Visitor) 
         "audit.list": {},
     }.items():
         assert visitor.admin(kind, **asked).status_code == 403, kind
-    for path in ("/console/cluster", "/console/tenants"):
+    for path in ("/console/cluster", "/console/tenants", "/console/plans"):
         assert visitor.get(path).status_code == 403
-    assert visitor.get("/console/activity", params={"tenant": "default"}).status_code == 404
+    for path in ("activity?", "connections?", "recipes?kind=jobs&prefix=orders/&"):
+        assert visitor.get(f"/console/{path}tenant=default").status_code == 404
+    assert visitor.get("/console/recipes?kind=jobs").status_code == 403
 
 
 def test_lock_list_includes_all_groups(served: Served, visitor: Visitor) -> None:
@@ -97,15 +104,13 @@ def test_activity_reports_operation_counts_and_quota_usage(served: Served, visit
 
     def shown() -> Any:
         """Return the activity once it is complete. The session counts once in each of the two groups."""
-        told = visitor.get("/console/activity").json()
-        counted = [sum(column) for column in zip(*(counts for _, counts, _ in told["samples"]), strict=True)]
-        return told if counted and counted[1] == refused and told["used"] == [1, 0, 2] else None
+        told = visitor.get("/console/activity?range=1h").json()
+        return told if told["chart"]["totals"].get("rate") == refused and told["used"] == [1, 0, 2] else None
 
     told = until(shown)
     assert told["tenant"]["quotas"]["rate"] == 1
-    numbers = [at for at, _, _ in told["samples"]]
-    assert numbers == sorted(set(numbers))
-    assert numbers[-1] <= told["now"]
+    assert told["coverage"] == {"responded": 1, "missing": 0, "names": []}
+    assert visitor.get("/console/activity?range=1y").status_code == 400
 
 
 def test_activity_shows_no_counts_to_a_key_with_a_prefix(served: Served, visitor: Visitor) -> None:
@@ -113,11 +118,11 @@ def test_activity_shows_no_counts_to_a_key_with_a_prefix(served: Served, visitor
     limited = served.admin("key.create", tenant="teams", name="one", role="admin", prefix="one/")["api_key"]
     served.post("/v1/acquire", key, name="two/a", ttl_ms=60_000)
     visitor.sign_in(key)
-    until(lambda: visitor.get("/console/activity").json()["samples"])
+    until(lambda: visitor.get("/console/activity?range=5m").json()["chart"]["totals"])
     assert visitor.get("/console/activity").json()["used"] == [1, 0, 0]
     visitor.sign_in(limited)
-    shown = visitor.get("/console/activity").json()
-    assert (shown["used"], shown["samples"], shown["tenant"]["id"]) == (None, [], "teams")
+    shown = visitor.get("/console/activity?range=5m").json()
+    assert (shown["used"], shown["recent"], shown["chart"], shown["tenant"]["id"]) == (None, {}, None, "teams")
 
 
 def test_throttled_tenant_can_still_use_console(served: Served, visitor: Visitor) -> None:
@@ -150,3 +155,36 @@ def test_operator_sees_all_nodes_and_tenants(served: Served, visitor: Visitor) -
     rows = visitor.get("/console/tenants").json()["tenants"]
     assert {"operator", "default", "shop"} <= {row["tenant"]["id"] for row in rows}
     assert all(len(row["used"]) == 3 for row in rows)
+
+
+def test_connections_are_shown_only_to_their_key_and_to_administrators(served: Served, visitor: Visitor) -> None:
+    def names(key: str, **query: str) -> list[str]:
+        visitor.sign_in(key)
+        found = visitor.get("/console/connections", params={"sort": "key_name", **query}).json()
+        return [one["key_name"] for one in found["connections"]]
+
+    admin = served.admin("tenant.create", id="connected")["api_key"]
+    worker = served.admin("key.create", tenant="connected", name="worker")["api_key"]
+    team = served.admin("key.create", tenant="connected", name="team", role="admin", prefix="team/")["api_key"]
+    with holdfast.sync.connect(served.cluster.url, worker), holdfast.sync.connect(served.cluster.url, team):
+        assert names(admin) == names(served.cluster.operator_key, tenant="connected") == ["team", "worker"]
+        assert (names(worker), names(team)) == (["worker"], ["team"])
+        assert names(admin, descending="true", limit="1") == names(admin, text="WORK") == ["worker"]
+        assert names(served.shop, text="worker") == []
+    for query in ("limit=0", "limit=1001", "sort=__class__"):
+        assert visitor.get(f"/console/connections?{query}").status_code == 400
+
+
+def test_queries_to_all_routers_are_limited_per_tenant() -> None:
+    routers = Routers(Peers("a"), lambda: 1, lambda: 0.0)
+    for _ in range(QUERIES_BURST):
+        routers.charge(1)
+    with pytest.raises(Throttled):
+        routers.charge(1)
+    routers.charge(2)
+
+
+def test_routers_count_as_missing_if_no_node_relays_messages() -> None:
+    peers = Peers("a")
+    coverage = Routers(peers, lambda: 3, lambda: 0.0).coverage(Gathered({peers.me: None}), True)
+    assert (coverage.responded, coverage.missing) == (1, 2)

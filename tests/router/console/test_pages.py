@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from urllib.parse import urlencode
@@ -20,23 +19,10 @@ from tests.agent.conftest import RunningAgent
 from tests.sdk.observed import Observed
 from tests.system.integration.not_upgraded import NotUpgraded
 
-from .browser import DESKTOP, PHONE, Browser, browsing, needs_browser
+from .browser import DESKTOP, PHONE, Browser, needs_browser
 from .conftest import ODD_NAMES, Served, Visitor
 
 pytestmark = needs_browser
-
-
-@pytest.fixture(scope="module")
-def shared_browser(served: Served) -> Iterator[Browser]:
-    with browsing(served.origin) as browser:
-        yield browser
-
-
-@pytest.fixture
-def browser(shared_browser: Browser) -> Iterator[Browser]:
-    shared_browser.look()
-    yield shared_browser
-    assert shared_browser.errors() == []
 
 
 @pytest.mark.parametrize(("size", "theme"), [(DESKTOP, "light"), (PHONE, "dark")], ids=["desktop", "phone, dark"])
@@ -305,7 +291,7 @@ def test_chart_shows_values_under_pointer(served: Served, browser: Browser) -> N
     chart = browser.one(".chart svg")
     assert "Operations per second, last 5 minutes: " in (chart.get_attribute("aria-label") or "")
     ActionChains(browser).move_to_element(chart).perform()
-    browser.one(".reading", "150 s ago: ")
+    browser.one(".reading", "2.5 min ago: ")
     ActionChains(browser).move_to_element(browser.one("h1")).perform()
     browser.until(lambda: not any(browser.texts(".reading")))
 

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from typing import Any
+
 import msgspec
 import pytest
 
@@ -33,7 +35,7 @@ def test_traces_are_filtered_by_tenant_and_key_prefix(served: Served, visitor: V
     assert (found(lock="secret"), found(only="waited")) == ([waited, mixed, secret], [waited])
     assert visitor.get("/console/traces?tenant=shop").status_code == 404
     assert found(id="x" * ID_CHARS_MAX) == []
-    for query in ({"id": "x" * (ID_CHARS_MAX + 1)}, {"only": "slow"}):
+    for query in ({"id": "x" * (ID_CHARS_MAX + 1)}, {"only": "slow"}, {"min_ms": "-1"}, {"since_ms": "9" * 30}):
         assert visitor.get("/console/traces", params=query).status_code == 400
 
     visitor.sign_in(served.admin("key.create", tenant="traced", role="read", prefix="mine/")["api_key"])
@@ -71,3 +73,15 @@ def test_caller_span_ids_cannot_create_a_cycle() -> None:
 def test_trace_list_is_limited(more: bool) -> None:
     views, said = select([trace_of()] * (TRACES_SHOWN_MAX + more), TraceQuery(), "")
     assert (len(views), said) == (TRACES_SHOWN_MAX, more)
+
+
+def test_traces_are_selected_by_duration_and_time_before_the_limit_applies() -> None:
+    def found(**query: Any) -> list[float]:
+        return [view.took_ms for view in select(traces, TraceQuery(**query), "")[0]]
+
+    traces = [trace_of() for _ in range(200)]
+    for ms, trace in enumerate(traces, 1):
+        trace.root.start_ns, trace.root.end_ns = ms * 10**9, ms * (10**9 + 10**6)
+    assert found(min_ms=3, max_ms=5) == found(since_ms=3000, until_ms=6000) == [5, 4, 3]
+    assert (found(order="longest")[0], found(order="shortest")[0], found(order="oldest")[0]) == (200, 1, 1)
+    assert found(max_ms=0) == found(until_ms=0) == []

@@ -4,14 +4,25 @@ import { Problem } from "./api.js";
 import { announce, field, h } from "./dom.js";
 
 /** Show a form in a dialog. Resolve to the entered values by field name, or to null if the user cancels. `danger` marks an
- * action that cannot be undone. */
-export function askFor({ title, text, fields = [], action, danger = false }) {
+ * action that cannot be undone. If `send` is given, resolve to its result for the values instead. If it fails, the dialog
+ * shows the error and keeps the values. */
+export function askFor({ title, text, fields = [], action, danger = false, send = (values) => values }) {
   return new Promise((resolve) => {
     let given = null;
-    const submit = (event) => {
+    let sending = null;
+    const submit = async (event) => {
       event.preventDefault();
-      given = Object.fromEntries(new FormData(event.target));
-      dialog.close();
+      if (sending) return;
+      dialog.querySelector("[role=alert]")?.remove();
+      try {
+        sending = Promise.resolve(send(Object.fromEntries(new FormData(event.target))));
+        given = await sending;
+        dialog.close();
+      } catch (error) {
+        if (!(error instanceof Problem)) throw error;
+        dialog.querySelector(".buttons").before(h("p", { class: "problem", role: "alert" }, error.message));
+      }
+      sending = null;
     };
     const dialog = h(
       "dialog",
@@ -19,7 +30,8 @@ export function askFor({ title, text, fields = [], action, danger = false }) {
         "aria-labelledby": "dialog-title",
         onclose: () => {
           dialog.remove();
-          resolve(given);
+          // The result of a request that is under way may contain a secret that cannot be read again.
+          resolve(sending?.catch(() => null) ?? given);
         },
       },
       h(
@@ -57,4 +69,20 @@ export async function act(scope, done, work) {
   } finally {
     scope.reload();
   }
+}
+
+/** Show a new API key in a dialog. */
+export async function showSecret(key) {
+  const secret = h("input", { readonly: true, value: key, "aria-label": "The new API key", onclick: () => secret.select() });
+  const copy = async (event) => {
+    secret.select();
+    // Browsers provide no clipboard API over plain HTTP. The key is selected so that the user can copy it manually.
+    await navigator.clipboard?.writeText(key);
+    event.target.textContent = navigator.clipboard ? "Copied" : "Press Ctrl+C";
+  };
+  await askFor({
+    title: "Save this key now",
+    text: h("p", {}, "The key will not be shown again. The cluster stores only its hash."),
+    fields: [h("div", { class: "secret" }, secret, h("button", { type: "button", onclick: copy }, "Copy"))],
+  });
 }

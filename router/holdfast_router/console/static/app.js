@@ -4,13 +4,16 @@ import { askFor } from "./actions.js";
 import { Problem, ask, query } from "./api.js";
 import { audit } from "./audit.js";
 import { cluster } from "./cluster.js";
+import { connections } from "./connections.js";
 import { contention } from "./contention.js";
 import { about, announce, bar, field, h, number, options, show } from "./dom.js";
 import { keys } from "./keys.js";
 import { lock } from "./lock.js";
 import { locks } from "./locks.js";
-import { overview, recent } from "./overview.js";
+import { partial, summed } from "./outcomes.js";
+import { overview } from "./overview.js";
 import { quotas } from "./quotas.js";
+import { elections, jobs, queues } from "./recipes.js";
 import { sessions } from "./sessions.js";
 import { tenants } from "./tenants.js";
 import { trace, traces } from "./traces.js";
@@ -21,10 +24,14 @@ import { usage } from "./usage.js";
  *   every      the refresh interval in milliseconds
  *   load       (scope) => the data to show; scope.kept is an object that persists while the page is open
  *   view       (scope, loaded) => elements
+ *   range      (scope) => the time range of scope.activity.chart, if the page needs that
  *   allowed    (me) => whether the signed-in key may use the page
  *   about      "tenant" (the default), "cluster", which only the operator sees, or "both"
  *   hidden     whether the page is omitted from the navigation */
-const PAGES = [cluster, tenants, overview, locks, lock, contention, sessions, traces, trace, quotas, usage, keys, audit];
+const PAGES = [
+  cluster, tenants, overview, locks, lock, contention, jobs, queues, elections, sessions, connections, traces, trace, quotas, usage,
+  keys, audit,
+];
 
 const TICK_MS = 2000;
 
@@ -73,17 +80,21 @@ async function open() {
     about: (other) => link("overview", { tenant: other }),
     reload: () => {
       due = 0;
+      isWanted = true;
       wake();
     },
   };
   const isAboutTenant = page.about !== "cluster" && tenant !== "";
   let due = 0;
+  /** Whether a reload was requested since the current one began. */
+  let isWanted;
   let loaded;
   let problem = null;
   document.title = `${h("h1", {}, headingOf(page, scope)).textContent} – Holdfast`;
   while (mine === visit) {
+    isWanted = false;
     try {
-      if (isAboutTenant) scope.activity = await ask("GET", query("activity", { tenant: scope.asked }));
+      if (isAboutTenant) scope.activity = await ask("GET", query("activity", { tenant: scope.asked, range: page.range?.(scope) }));
       if (Date.now() >= due) {
         due = Date.now() + (page.every ?? TICK_MS);
         loaded = (await page.load?.(scope)) ?? null;
@@ -105,7 +116,7 @@ async function open() {
       if (app.dataset.page !== undefined) document.querySelector("h1").focus();
       app.dataset.page = location.hash;
     }
-    await pause(TICK_MS);
+    if (!isWanted) await pause(TICK_MS);
   }
 }
 
@@ -168,8 +179,8 @@ function header(page, scope) {
 
 /** Return the summary of the tenant's current activity, which appears at the top of each of its pages. */
 function summary(scope) {
-  const { used, tenant } = scope.activity;
-  const { admitted, refused } = recent(scope.activity);
+  const { used, tenant, recent, coverage } = scope.activity;
+  const { admitted, refused, timeouts } = summed(recent);
   const figure = (name, value, limit, kind) =>
     h(
       "div",
@@ -182,11 +193,12 @@ function summary(scope) {
   const figures = [
     figure("Operations/s", admitted, tenant.quotas.rate),
     figure("Refused/s", refused, null, refused ? "bad" : null),
+    figure("Timeouts/s", timeouts, null, timeouts ? "bad" : null),
     figure("Locks held", held, tenant.quotas.held),
     figure("Waiting", waiting, tenant.quotas.waiters),
     figure("Sessions", sessions, tenant.quotas.sessions),
   ];
-  return h("section", { "aria-label": "Now" }, h("dl", { class: "summary" }, figures));
+  return h("section", { "aria-label": "Now" }, h("dl", { class: "summary" }, figures), partial(coverage, "The rates"));
 }
 
 function themes() {

@@ -1,6 +1,6 @@
-// Line charts of the last few minutes, each with a text description for screen readers.
+// Line charts of a time range, each with a text description for screen readers.
 
-import { h, number } from "./dom.js";
+import { duration, elapsed, h, number } from "./dom.js";
 
 const HEIGHT = 100;
 
@@ -18,7 +18,8 @@ function line(values, top) {
     if (value === null) {
       pen = "M";
     } else {
-      path += `${pen}${at} ${(HEIGHT - (value / top) * HEIGHT).toFixed(1)}`;
+      // The segment of length zero draws a dot for a value without neighbours.
+      path += `${pen}${at} ${(HEIGHT - (value / top) * HEIGHT).toFixed(1)}h0`;
       pen = "L";
     }
   });
@@ -28,8 +29,9 @@ function line(values, top) {
 /** The chart title and sample index under the pointer. The position is kept when the chart is redrawn. */
 let pointed = null;
 
-/** Return a chart. `series` is a list of {name, kind, values}; all series have the same length and span `minutes`. */
-export function chart(title, series, minutes) {
+/** Return a chart. `series` is a list of {name, kind, values}; all series have the same length. `span` has the `name` of the
+ * time range and the `step_ms` between two values. */
+export function chart(title, series, span, { legend = false } = {}) {
   const length = series[0].values.length;
   const known = series.map((one) => one.values.filter((value) => value !== null));
   const top = ceiling(Math.max(...known.flat(), 0));
@@ -40,11 +42,10 @@ export function chart(title, series, minutes) {
       : `${one.name} unknown`,
   );
 
-  const at = pointed?.title === title ? pointed.at : null;
+  const at = pointed?.title === title && pointed.at < length ? pointed.at : null;
   const reading = (at) => {
-    const seconds = Math.round(((length - 1 - at) * minutes * 60) / length);
     const values = series.map((one) => (one.values[at] === null ? "unknown" : number(one.values[at])));
-    return `${seconds} s ago: ${values.join(", ")}`;
+    return `${at === length - 1 ? "now" : `${elapsed((length - 1 - at) * span.step_ms)} ago`}: ${values.join(", ")}`;
   };
   const point = (event) => {
     const figure = event.currentTarget.closest("figure");
@@ -70,7 +71,7 @@ export function chart(title, series, minutes) {
       "figcaption",
       {},
       h("h2", {}, title),
-      series.length > 1 &&
+      legend &&
         h("ul", { class: "legend" }, series.map((one) => h("li", { class: one.kind }, one.name))),
     ),
     h(
@@ -85,7 +86,7 @@ export function chart(title, series, minutes) {
         viewBox: `0 -2 ${length - 1} ${HEIGHT + 4}`,
         preserveAspectRatio: "none",
         role: "img",
-        "aria-label": `${title}, last ${minutes} minutes: ${said.join("; ")}`,
+        "aria-label": `${title}, last ${span.name}: ${said.join("; ")}`,
         onpointermove: point,
         onpointerleave: leave,
       },
@@ -95,6 +96,6 @@ export function chart(title, series, minutes) {
       h("line", { x1: at ?? -1, x2: at ?? -1, y1: 0, y2: HEIGHT, class: "pointer" }),
       series.map((one) => h("path", { d: line(one.values, top), class: one.kind })),
     ),
-    h("span", { class: "scale", "aria-hidden": "true" }, h("span", {}, `${minutes} min ago`), h("span", {}, "now")),
+    h("span", { class: "scale", "aria-hidden": "true" }, h("span", {}, `${duration(length * span.step_ms)} ago`), h("span", {}, "now")),
   );
 }

@@ -71,14 +71,20 @@ function map(groups, nodes, troubles, warnings) {
   return table("Groups and their replicas", [["Group"], ...heads, ...figures], rows, empty, { matrix: true });
 }
 
-function servers(nodes, router, warnings) {
+function routerState({ up, reported, clients }, isThis) {
+  if (!up) return h("span", { class: "bad" }, "down");
+  if (!reported) return h("span", { class: "warn" }, "connected, but reports no figures");
+  return [`${number(clients)} SDK ${clients === 1 ? "connection" : "connections"}`, isThis && h("small", {}, " (this router)")];
+}
+
+function servers(nodes, routers, warnings) {
   const row = (name, node, server, state) => {
     const marked = (kind, text) =>
       h("span", { class: warnings.some((one) => one.kind === kind && one.nodes.includes(node)) ? "warn" : null }, text);
     const ends = Object.values(server.certificates ?? {});
     const ahead = server.clock_ahead_s ?? null;
     return {
-      key: name,
+      key: `${name} ${server.address}`,
       cells: [
         name,
         server.address,
@@ -93,7 +99,8 @@ function servers(nodes, router, warnings) {
   };
   const rows = [
     ...nodes.map((one) => row(`Node ${one.node}`, one.node, one, one.up ? "responding" : h("span", { class: "bad" }, "not responding"))),
-    row("This router", ROUTER, router, `${number(router.clients)} SDK connections`),
+    // Findings about a router have no number, so only those about this router can be marked in the table.
+    ...routers.map((one, at) => row(`Router ${one.name}`, at ? null : ROUTER, one, routerState(one, at === 0))),
   ];
   const figures = ["Process", "Disk sync", "Event loop lag", "Clock", "Certificate expires"].map((title) => [title, "figure"]);
   return table("Servers", [["Server"], ["Address"], ...figures, ["State"]], rows, "");
@@ -105,16 +112,17 @@ export const cluster = {
   about: "cluster",
   every: 2000,
   load: () => ask("GET", "cluster"),
-  view(scope, { formed, nodes, router, troubles, warnings }) {
+  view(scope, { formed, nodes, routers, troubles, warnings }) {
     const all = nodes.toSorted((one, other) => one.node - other.node);
     const list = (kind, findings) =>
       findings.length > 0 && h("ul", { class: kind }, findings.map(({ text }) => h("li", {}, sentence(text))));
-    const well = [!warnings.length && h("span", { class: "good" }, "All is well. "), "Every node is responding, and every group has a leader."];
+    const well = [!warnings.length && h("span", { class: "good" }, "All is well. "), "Every node is responding, and every group has a leader.",
+      routers.length > 1 && ` All ${routers.length} routers are connected.`];
     return [
       h("div", { role: "status" }, list("problem", troubles) || h("p", { class: "lead" }, well)),
       list("note warn", warnings),
       map(groupsOf(formed, all), all, troubles, warnings),
-      panel("Servers", servers(all, router, warnings)),
+      panel("Servers", servers(all, routers, warnings)),
       hint("Times are p50 / p99 of the latest measurements. −N means N entries behind the leader. Below each role is the digest " +
         "of the replica's state and its log index. All replicas should have the same digest at the same index."),
     ];

@@ -1,8 +1,9 @@
 // The Contention page, which lists the locks that clients wait for and their holders.
 
 import { admin, ask, orNote, query } from "./api.js";
-import { bar, elapsed, h, hint, note, number, table } from "./dom.js";
+import { bar, elapsed, h, hint, note, number } from "./dom.js";
 import { heldFor, holder, nameOf, prefixOf, search } from "./locks.js";
+import { sortable } from "./sorting.js";
 
 const SHOWN = 50;
 
@@ -22,19 +23,26 @@ export function contendedTable(scope, found, { brief = false } = {}) {
   const isSampled = !found.needsUpgrade;
   const longest = Math.max(...found.locks.map((one) => one.waited_ms));
   const columns = [
-    ["Name", "named", ({ lock }) => nameOf(scope, lock)],
-    ["Waiting", "figure", ({ lock }) => h("span", { class: lock.waiters ? "warn" : null }, number(lock.waiters))],
-    isSampled && ["Time waited", "figure", (one) => [elapsed(one.waited_ms), !brief && bar(one.waited_ms, longest, "warn")]],
-    isSampled && !brief && ["Waits", "figure", (one) => number(one.waits)],
-    isSampled && !brief && ["Failed attempts", "figure", (one) => number(one.busy)],
+    ["Name", "named", ({ lock }) => nameOf(scope, lock), "name"],
+    ["Waiting", "figure", ({ lock }) => h("span", { class: lock.waiters ? "warn" : null }, number(lock.waiters)), "waiters"],
+    isSampled && ["Time waited", "figure", (one) => [elapsed(one.waited_ms), !brief && bar(one.waited_ms, longest, "warn")], "waited_ms"],
+    isSampled && !brief && ["Waits", "figure", (one) => number(one.waits), "waits"],
+    isSampled && !brief && ["Failed attempts", "figure", (one) => number(one.busy), "busy"],
     ["Holder", null, ({ lock }) => holder(lock, { brief })],
-    ["Held for", "figure", ({ lock }) => heldFor(lock)],
+    ["Held for", "figure", ({ lock }) => heldFor(lock), "held_ms"],
   ].filter(Boolean);
-  const rows = found.locks.map((one) => ({ key: one.lock.name, cells: columns.map(([, , cell]) => cell(one)) }));
+  const rows = found.locks.map((one) => ({
+    key: one.lock.name,
+    values: { ...one, ...one.lock, held_ms: one.lock.holders[0]?.held_ms },
+    cells: columns.map(([, , cell]) => cell(one)),
+  }));
+  const heads = columns.map(([title, kind, , by]) => [title, kind, by]);
+  const empty = isSampled ? "No client waited for a lock in the last minute." : "No client is waiting for a lock.";
+  const order = { by: isSampled ? "waited_ms" : "waiters", descending: true };
   return [
     found.missing_groups?.length > 0 &&
       h("p", { class: "problem" }, `This list omits the locks of groups that are not responding: ${found.missing_groups.join(", ")}.`),
-    table("Contended locks", columns, rows, isSampled ? "No client waited for a lock in the last minute." : "No client is waiting for a lock."),
+    sortable(scope, "Contended locks", heads, rows, empty, { order }),
   ];
 }
 

@@ -1,9 +1,10 @@
 // The page that lists a tenant's API keys.
 
-import { act, askFor } from "./actions.js";
+import { act, askFor, showSecret } from "./actions.js";
 import { admin, orNote } from "./api.js";
 import { audit } from "./audit.js";
 import { ACTIONS, absolute, field, h, hint, note, number, options, own, panel, since, table } from "./dom.js";
+import { sortable } from "./sorting.js";
 
 const ROLES = [
   ["read", "read: view locks and sessions"],
@@ -11,7 +12,10 @@ const ROLES = [
   ["admin", "admin: also break locks, manage keys"],
 ];
 
-const USE = [["Last used", "short"], ["From"], ...["Reads", "Writes", "Admin", "Refused"].map((title) => [title, "figure"])];
+const USE = [
+  ["Last used", "short", "last_used_ms"], ["From"], ["Reads", "figure", "reads"], ["Writes", "figure", "writes"],
+  ["Admin", "figure", "administration"], ["Refused", "figure", "refused"],
+];
 
 /** Return the cells for the `USE` columns. Only administrators can see the usage of other keys. */
 function useOf(used) {
@@ -40,6 +44,7 @@ export const keys = {
     const isAdmin = scope.me.role === "admin";
     const rows = tenant.keys.map((key) => ({
       key: key.id,
+      values: { ...key, ...used.get(key.id) },
       cells: [
         [key.name ? own(key.name) : "–", key.id === scope.me.key && h("small", {}, " (your current key)")],
         idOf(scope, key.id),
@@ -55,13 +60,18 @@ export const keys = {
           ),
       ],
     }));
-    const columns = [["Name"], ["Id"], ["Role"], ["Prefix"], ["Created", "short"], ...(usage.keys ? USE : []), ACTIONS];
+    const columns = [
+      ["Name", null, "name"], ["Id"], ["Role", null, "role"], ["Prefix", null, "prefix"], ["Created", "short", "created_ms"],
+      ...(usage.keys ? USE : []), ACTIONS,
+    ];
     const revoked = [...used.values()]
       .filter((one) => one.revoked)
       .map((one) => ({ key: one.key, cells: [idOf(scope, one.key), ...useOf(one)] }));
     return [
       isAdmin && h("button", { type: "button", class: "primary", onclick: () => create(scope) }, "Create key …"),
-      table("API keys", columns, rows, "This tenant has no API keys. It needs a key to use the service."),
+      sortable(scope, "API keys", columns, rows, "This tenant has no API keys. It needs a key to use the service.", {
+        order: { by: "created_ms" },
+      }),
       note(usage) || (!isAdmin && hint("Only administrators can see the usage of other keys.")),
       revoked.length > 0 && panel("Revoked keys", table("Revoked keys", [["Id"], ...USE], revoked, "")),
     ];
@@ -80,19 +90,7 @@ async function create(scope) {
   });
   if (!given) return;
   const made = await act(scope, "The key was created", () => admin("key.create", { tenant: scope.asked, ...given }));
-  if (!made) return;
-  const secret = h("input", { readonly: true, value: made.api_key, "aria-label": "The new API key", onclick: () => secret.select() });
-  const copy = async (event) => {
-    secret.select();
-    // Browsers provide no clipboard API over plain HTTP. The key is selected so that the user can copy it manually.
-    await navigator.clipboard?.writeText(made.api_key);
-    event.target.textContent = navigator.clipboard ? "Copied" : "Press Ctrl+C";
-  };
-  await askFor({
-    title: "Save this key now",
-    text: h("p", {}, "The key will not be shown again. The cluster stores only its hash."),
-    fields: [h("div", { class: "secret" }, secret, h("button", { type: "button", onclick: copy }, "Copy"))],
-  });
+  if (made) await showSecret(made.api_key);
 }
 
 async function revoke(scope, key) {

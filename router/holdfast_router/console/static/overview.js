@@ -2,74 +2,76 @@
 
 import { chart } from "./chart.js";
 import { contendedTable, loadContended } from "./contention.js";
-import { h, panel } from "./dom.js";
+import { duration, h, panel } from "./dom.js";
+import { reasonOf, refusals, summed } from "./outcomes.js";
 import { loadUsage, timesPanel } from "./usage.js";
 
-const RECENT = 3;
 const CONTENDED_SHOWN = 5;
-const REFUSED = [
-  { at: 1, name: "rate limit exceeded", kind: "bad" },
-  { at: 2, name: "too many in flight", kind: "warn" },
-  { at: 3, name: "overload", kind: "other" },
-];
+const RANGES = { "5m": "5 minutes", "1h": "hour", "24h": "24 hours" };
+const REFUSAL_KINDS = ["bad", "warn", "other"];
 
-/** Return one row per sample, oldest first. Fill in the samples that the router omitted because nothing changed. Rows from
- * before the router started have no counts. */
-function rows(activity) {
-  const { samples, now, kept } = activity;
-  const found = [];
-  let next = 0;
-  let used = null;
-  for (let at = now - kept + 1; at <= now; at += 1) {
-    let counts = at > 0 ? [0, 0, 0, 0] : null;
-    for (; next < samples.length && samples[next][0] <= at; next += 1) {
-      used = samples[next][2];
-      if (samples[next][0] === at) counts = samples[next][1];
-    }
-    found.push({ counts, used });
-  }
-  return found;
+export const rangeOf = (scope) => (Object.hasOwn(RANGES, scope.params.range) ? scope.params.range : "5m");
+
+/** Return the page's time range as the words that follow "last". */
+export const rangeName = (scope) => RANGES[rangeOf(scope)];
+
+/** Return the links that select the time range of a page, and a notice if the record of that range is incomplete. */
+export function rangeChoice(scope, id) {
+  const { lost_ms } = scope.activity.chart;
+  const link = ([range, name]) =>
+    h("li", {}, h("a", { href: scope.to(id, { range }), "aria-current": range === rangeOf(scope) ? "true" : null }, `Last ${name}`));
+  return [
+    h("ul", { class: "ranges", "aria-label": "Time range" }, Object.entries(RANGES).map(link)),
+    lost_ms !== null &&
+      h("p", { class: "note warn", "data-key": "lost" }, h("strong", {}, "Partial history."), ` Until ${duration(lost_ms)} ago, ` +
+        "operations may be missing, because a router has stopped or had no room for this tenant's history."),
+  ];
 }
 
-/** Return the operations per second, averaged over several samples because a single sample is noisy. */
-export function recent(activity) {
-  const last = rows(activity).slice(-RECENT).filter((row) => row.counts);
-  const rate = (pick) => (last.reduce((sum, row) => sum + pick(row.counts), 0) * 1000) / (Math.max(last.length, 1) * activity.every_ms);
-  return { admitted: rate(([admitted]) => admitted), refused: rate(([, ...refused]) => refused.reduce((a, b) => a + b)) };
+/** Return one series for each of the most frequent reasons for refusals, and one for all others. */
+function refusalSeries({ totals }, rate) {
+  const all = refusals(totals).map(([outcome]) => outcome);
+  if (!all.length) return [{ name: "Refused", kind: "bad", values: rate(() => 0) }];
+  const named = all.length > REFUSAL_KINDS.length ? REFUSAL_KINDS.length - 1 : all.length;
+  const groups = all.slice(0, named).map((outcome) => [reasonOf(outcome), [outcome]]);
+  if (named < all.length) groups.push(["other reasons", all.slice(named)]);
+  return groups.map(([name, outcomes], at) => ({
+    name,
+    kind: REFUSAL_KINDS[at],
+    values: rate((rates) => outcomes.reduce((sum, outcome) => sum + (rates[outcome] ?? 0), 0)),
+  }));
 }
 
-/** Return the number of refused operations in all samples, by reason. */
-export const refusals = (samples) =>
-  REFUSED.map(({ at, name }) => ({ name, operations: samples.reduce((sum, [, counts]) => sum + counts[at], 0) })).filter(
-    ({ operations }) => operations,
+function charts(scope) {
+  const found = scope.activity.chart;
+  const span = { name: rangeName(scope), step_ms: found.step_ms };
+  const rate = (pick) => found.rates.map((rates) => rates && pick(rates));
+  const used = (at) => found.used.map((amounts) => amounts?.[at] ?? null);
+  const one = (title, kind, values) => chart(title, [{ name: title, kind, values }], span);
+  return h(
+    "div",
+    { class: "charts", "data-key": "charts" },
+    one("Operations per second", "main", rate((rates) => summed(rates).admitted)),
+    chart("Refused per second", refusalSeries(found, rate), span, { legend: refusals(found.totals).length > 0 }),
+    one("Timeouts per second", "bad", rate((rates) => summed(rates).timeouts)),
+    one("Locks held", "main", used(0)),
+    one("Waiting for a lock", "warn", used(1)),
+    one("Sessions", "main", used(2)),
   );
+}
 
 export const overview = {
   id: "overview",
   title: "Overview",
   every: 10_000,
+  range: rangeOf,
   load: (scope) => Promise.all([loadContended(scope, CONTENDED_SHOWN), loadUsage(scope)]),
   view(scope, [contended, usage]) {
-    const { activity } = scope;
-    const all = rows(activity);
-    const minutes = Math.round((activity.kept * activity.every_ms) / 60_000);
-    const rate = (at) => all.map((row) => row.counts && (row.counts[at] * 1000) / activity.every_ms);
-    const used = (at) => all.map((row) => row.used?.[at] ?? null);
-    const one = (title, kind, values) => chart(title, [{ name: title, kind, values }], minutes);
-    const refused = REFUSED.map((one) => ({ ...one, values: rate(one.at) }));
-    const charts = h(
-      "div",
-      { class: "charts" },
-      one("Operations per second", "main", rate(0)),
-      chart("Refused per second", refused, minutes),
-      one("Locks held", "main", used(0)),
-      one("Waiting for a lock", "warn", used(1)),
-      one("Sessions", "main", used(2)),
-      activity.routers > 1 &&
-        h("p", { class: "hint" }, `Operation counts cover only this router. The cluster has ${activity.routers} routers.`),
-    );
     const top = panel("Most contended locks", contendedTable(scope, contended, { brief: true }));
-    // The charts cover all lock names, so hide them from keys that are limited to a prefix.
-    return [!scope.me.prefix && charts, h("div", { class: "panels" }, top, usage && timesPanel(usage))];
+    return [
+      // The charts cover all lock names, so keys that are limited to a prefix do not get them.
+      scope.activity.chart && [rangeChoice(scope, "overview"), charts(scope)],
+      h("div", { class: "panels", "data-key": "panels" }, top, usage && timesPanel(usage)),
+    ];
   },
 };

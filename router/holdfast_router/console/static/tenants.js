@@ -1,8 +1,10 @@
 // The operator's Tenants page, which lists all tenants and their current activity.
 
 import { ask, query } from "./api.js";
-import { bar, field, h, number, table } from "./dom.js";
-import { refusals } from "./overview.js";
+import { ACTIONS, bar, field, h, hint, number } from "./dom.js";
+import { partial, reasonOf, refusals, summed } from "./outcomes.js";
+import { sortable } from "./sorting.js";
+import { createTenant, editQuotas } from "./tenant_forms.js";
 
 export const tenants = {
   id: "tenants",
@@ -14,7 +16,8 @@ export const tenants = {
     scope.kept.pages ??= 1;
     for (let at = 0; at === 0 || (found.cursor && at < scope.kept.pages); at += 1) {
       const page = await ask("GET", query("tenants", { cursor: found.cursor }));
-      Object.assign(found, page, { tenants: [...found.tenants, ...page.tenants] });
+      const coverage = found.coverage?.missing ? found.coverage : page.coverage;
+      Object.assign(found, page, { tenants: [...found.tenants, ...page.tenants], coverage });
     }
     return found;
   },
@@ -27,34 +30,37 @@ export const tenants = {
       scope.kept.pages += 1;
       scope.reload();
     };
+    const mayEdit = scope.me.role === "admin";
     const amount = (value, limit) => (value === undefined ? "–" : [number(value), bar(value, limit)]);
     const rows = found.tenants
       .filter(({ tenant }) => tenant.number)
-      .map(({ tenant, used, samples }) => {
-        const latest = samples.filter(([at]) => at > found.now - found.averaged);
-        const rate = (pick) =>
-          (latest.reduce((sum, [, counts]) => sum + pick(counts), 0) * 1000) / (found.averaged * found.every_ms);
-        const refused = rate(([, ...refused]) => refused.reduce((one, other) => one + other));
+      .map(({ tenant, used, recent }) => {
+        const { admitted, refused, timeouts } = summed(recent);
         const [held, waiting, sessions] = used ?? [];
         return {
           key: tenant.id,
+          values: { id: tenant.id, plan: tenant.plan, admitted, refused, timeouts, held, waiting, sessions },
           cells: [
             [h("a", { href: scope.about(tenant.id) }, tenant.id), tenant.state !== "active" && h("span", { class: "warn" }, ` ${tenant.state}`)],
             tenant.plan,
-            amount(rate(([admitted]) => admitted), tenant.quotas.rate),
+            amount(admitted, tenant.quotas.rate),
             [
               h("span", { class: refused ? "bad" : null }, number(refused)),
-              refusals(latest).map(({ name }) => h("small", { class: "below" }, name)),
+              refusals(recent).map(([outcome]) => h("small", { class: "below" }, " ", reasonOf(outcome))),
             ],
+            h("span", { class: timeouts ? "bad" : null }, number(timeouts)),
             amount(held, tenant.quotas.held),
             amount(waiting, tenant.quotas.waiters),
             amount(sessions, tenant.quotas.sessions),
+            mayEdit &&
+              h("button", { type: "button", "aria-label": `Edit quotas of ${tenant.id}`, onclick: () => editQuotas(scope, tenant) }, "Edit quotas …"),
           ],
         };
       });
     const columns = [
-      ["Tenant"], ["Plan"], ["Operations/s", "figure"], ["Refused/s", "figure"], ["Locks held", "figure"], ["Waiting", "figure"],
-      ["Sessions", "figure"],
+      ["Tenant", null, "id"], ["Plan", null, "plan"], ["Operations/s", "figure", "admitted"], ["Refused/s", "figure", "refused"],
+      ["Timeouts/s", "figure", "timeouts"], ["Locks held", "figure", "held"], ["Waiting", "figure", "waiting"],
+      ["Sessions", "figure", "sessions"], ACTIONS,
     ];
     return [
       h(
@@ -62,9 +68,14 @@ export const tenants = {
         { class: "filters", role: "search", onsubmit: open },
         field("Open tenant", h("input", { type: "search", name: "tenant", required: true, "aria-keyshortcuts": "/" })),
         h("button", {}, "Open"),
+        mayEdit && h("button", { type: "button", class: "primary", onclick: () => createTenant(scope) }, "Create tenant …"),
       ),
-      table("Tenants", columns, rows, "There are no tenants. To create a tenant, run: holdfast tenant create NAME"),
-      found.cursor && h("button", { type: "button", onclick: more }, "Show more"),
+      partial(found.coverage, "The rates"),
+      sortable(scope, "Tenants", columns, rows, "There are no tenants.", { order: { by: "id" } }),
+      found.cursor !== "" && [
+        hint(`The table has the first ${number(rows.length)} tenants by id, and sorts only those.`),
+        h("button", { type: "button", onclick: more }, "Show more"),
+      ],
     ];
   },
 };

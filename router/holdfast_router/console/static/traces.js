@@ -2,15 +2,19 @@
 
 import { ask, query } from "./api.js";
 import { absolute, bar, elapsed, facts, field, h, hint, options, own, table } from "./dom.js";
+import { partial } from "./outcomes.js";
+import { sortable } from "./sorting.js";
 
 const FRONTS = { sdk: "SDK", http: "HTTP", grpc: "gRPC" };
 const SERVICES = { sdk: "SDK", agent: "agent", router: "router", node: "node" };
 const ONLY = [["", "all requests"], ["waited", "waited for a lock"], ["failed", "failed"]];
+const NEWEST = { by: "at_ms", descending: true };
+const ORDERS = { at_ms: ["oldest", "newest"], took_ms: ["shortest", "longest"] };
 /** The maximum fraction of the time axis used for a lock wait. Next to a wait of seconds, a commit would be invisible. */
 const WAIT_PART = 0.35;
 
 /** The last trace list loaded for each sign-in. It keeps the list's links working when a busy router has already evicted a
- * trace, or when a load balancer sends the request to another router. */
+ * trace. */
 const listed = new WeakMap();
 
 const outcome = (trace) => h("span", { class: trace.failed ? "bad" : trace.outcome === "waiting" ? "warn" : null }, trace.outcome);
@@ -20,11 +24,11 @@ function lockOf(scope, trace) {
   return trace.lock && h("a", { href: scope.to("lock", { tenant, name: trace.lock }) }, own(trace.lock));
 }
 
-function sampling({ ratio, routers }) {
+function sampling({ ratio }) {
   const others = ratio ? `${Number((ratio * 100).toPrecision(3))} % of the others` : "no others (--trace-ratio is 0)";
   return hint(
-    `This router traces requests that callers have sampled, and ${others}. It keeps the most recent traces in memory.`,
-    routers > 1 && ` Each of the ${routers} routers has only its own traces.`,
+    `This router traces requests that callers have sampled, and ${others}. Each router keeps its most recent ` +
+      "traces in memory, and a search covers all routers.",
   );
 }
 
@@ -35,12 +39,16 @@ function search(scope) {
     location.hash = id.trim() ? scope.to("trace", { id: id.trim() }) : scope.to("traces", filters);
   };
   const { id = "", lock = "", only = "" } = scope.params;
+  const input = (name, properties) => h("input", { name, value: scope.params[name], ...properties });
+  const [took, time] = [{ type: "number", min: 0, step: "any" }, { type: "datetime-local", step: 1 }];
   return h(
     "form",
     { class: "filters", role: "search", onsubmit: submit },
     field("Trace id or X-Request-Id", h("input", { type: "search", name: "id", value: id, "aria-keyshortcuts": "/" })),
     field("Or lock name", h("input", { name: "lock", value: lock })),
     field("Show", h("select", { name: "only" }, options(only, ONLY))),
+    h("div", { class: "filters" }, field("Took at least, ms", input("min_ms", took)), field("At most, ms", input("max_ms", took))),
+    h("div", { class: "filters" }, field("Started from", input("since", time)), field("Until", input("until", time))),
     h("button", {}, "Search"),
     h("button", { type: "button", onclick: scope.reload }, "Refresh"),
   );
@@ -53,8 +61,13 @@ export const traces = {
   // Do not refresh automatically: under load, all rows would change while the user reads them.
   every: Infinity,
   async load(scope) {
-    const { lock, only } = scope.params;
-    const found = await ask("GET", query("traces", { tenant: scope.asked, lock, only }));
+    const { lock, only, min_ms, max_ms, since, until } = scope.params;
+    const { by, descending } = scope.kept.order ?? NEWEST;
+    // The fields show whole seconds, so the range includes all of its last second.
+    const unix = (local, extra_ms) => (local ? Math.max(new Date(local).getTime() + extra_ms, 0) : undefined);
+    const bounds = { min_ms, max_ms, since_ms: unix(since, 0), until_ms: unix(until, 1000) };
+    const order = ORDERS[by][Number(descending)];
+    const found = await ask("GET", query("traces", { tenant: scope.asked, lock, only, ...bounds, order }));
     listed.set(scope.me, found.traces);
     return found;
   },
@@ -67,6 +80,7 @@ export const traces = {
         ...(scope.tenant ? [] : [one.tenant]),
         lockOf(scope, one),
         FRONTS[one.front],
+        one.router,
         outcome(one),
         absolute(one.at_ms),
         elapsed(one.took_ms),
@@ -74,13 +88,15 @@ export const traces = {
       ],
     }));
     const columns = [
-      ["Request", "short"], ...(scope.tenant ? [] : [["Tenant"]]), ["Lock", "named"], ["Via"], ["Outcome"], ["Started", "short"],
-      ["Took", "figure"], [h("span", { class: "unseen" }, "Duration relative to the longest request"), "part"],
+      ["Request", "short"], ...(scope.tenant ? [] : [["Tenant"]]), ["Lock", "named"], ["Via"], ["Router", "short"], ["Outcome"],
+      ["Started", "short", "at_ms"], ["Took", "figure", "took_ms"],
+      [h("span", { class: "unseen" }, "Duration relative to the longest request"), "part"],
     ];
     return [
       search(scope),
-      table("Recent traces", columns, rows, "No recent trace matches."),
-      found.more && hint(`Showing the latest ${rows.length} traces. Search to find others.`),
+      partial(found.coverage, "The traces"),
+      sortable(scope, "Recent traces", columns, rows, "No recent trace matches.", { order: NEWEST, isSorted: true }),
+      found.more && hint(`Showing the first ${rows.length} traces in this order. Sort or search to find others.`),
       sampling(found),
     ];
   },
@@ -100,10 +116,12 @@ export const trace = {
     return { ...found, traces: scope.kept.traces, isCopy: !found.traces.length };
   },
   view(scope, found) {
+    const missing = partial(found.coverage, "The traces");
     if (!found.traces.length) {
-      return [search(scope), h("p", { class: "empty" }, "This router has no trace with this id."), sampling(found)];
+      return [search(scope), missing, h("p", { class: "empty" }, "There is no trace with this id."), sampling(found)];
     }
     return [
+      missing,
       found.more && hint(`These are the latest ${found.traces.length} requests with this id.`),
       found.traces.map((one, at) => request(scope, one, at + 1)),
       found.isCopy && hint("The router no longer has this trace. This page shows the last copy that it loaded."),
@@ -133,6 +151,7 @@ function request(scope, trace, ordinal) {
       ["Took", elapsed(trace.took_ms)],
       ["Started", absolute(trace.at_ms)],
       ["Tenant", !scope.tenant && trace.tenant],
+      ["Router", trace.router],
       ["Trace id", h("a", { href: scope.to("trace", { id: trace.trace_id }) }, trace.trace_id)],
       ["X-Request-Id", trace.request_id && own(trace.request_id)],
       ["tracestate", trace.tracestate && own(trace.tracestate)],

@@ -3,6 +3,8 @@
 import { admin, orNote } from "./api.js";
 import { elapsed, facts, h, hint, note, number, panel, table } from "./dom.js";
 import { ending } from "./lock.js";
+import { summed } from "./outcomes.js";
+import { sortable } from "./sorting.js";
 
 const EVERY_MS = 10_000;
 const TIMES = [["wait", "Wait"], ["hold", "Hold"], ["handover", "Hand-over"]];
@@ -45,25 +47,36 @@ function ofAll(scope, { tenants, cursor }) {
   };
   const rows = tenants.map((one) => ({
     key: one.tenant,
+    values: { ...one, ...Object.fromEntries(TIMES.map(([key]) => [key, one[key].p99_ms])), refused: summed(one.refusals).refused },
     cells: [
       h("a", { href: scope.to("usage", { tenant: one.tenant }) }, one.tenant),
       lockHours(one),
       ...[one.grants, one.writes, one.reads].map(number),
       ...TIMES.map(([key]) => percentile(one[key], "p99_ms")),
+      h("span", { class: one.timeouts ? "bad" : null }, number(one.timeouts)),
       counted(one.refusals).map(([quota, count], at) => h("span", { class: "bad" }, at > 0 && ", ", `${quota} ${number(count)}`)),
     ],
   }));
-  const figures = ["Lock-hours", "Grants", "Writes", "Reads", "Wait p99", "Hold p99", "Hand-over p99"];
-  const columns = [["Tenant"], ...figures.map((title) => [title, "figure"]), ["Refused by"]];
+  const figures = {
+    lock_ms: "Lock-hours", grants: "Grants", writes: "Writes", reads: "Reads", wait: "Wait p99", hold: "Hold p99",
+    handover: "Hand-over p99", timeouts: "Timeouts",
+  };
+  const columns = [
+    ["Tenant", null, "tenant"], ...Object.entries(figures).map(([name, title]) => [title, "figure", name]), ["Refused by", null, "refused"],
+  ];
   return [
-    table("Usage of all tenants", columns, rows, "There are no tenants."),
-    cursor && h("button", { type: "button", onclick: more }, "Show more"),
+    sortable(scope, "Usage of all tenants", columns, rows, "There are no tenants.", { order: { by: "tenant" } }),
+    cursor !== "" && [
+      hint(`The table has the first ${number(rows.length)} tenants by id, and sorts only those.`),
+      h("button", { type: "button", onclick: more }, "Show more"),
+    ],
   ];
 }
 
 function ofOne(usage) {
   const totals = [
     ["Lock-hours", lockHours(usage)], ["Grants", number(usage.grants)], ["Writes", number(usage.writes)], ["Reads", number(usage.reads)],
+    ["Timeouts", number(usage.timeouts)], ["Refused", number(summed(usage.refusals).refused)],
   ];
   const ends = counted(usage.ended).map(([reason, count]) => ({ key: reason, cells: [ending(reason), number(count)] }));
   const ended = table("Ended holds", [["Reason"], ["Holds", "figure"]], ends, "No holds have ended yet.", { matrix: true });

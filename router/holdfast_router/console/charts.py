@@ -1,0 +1,165 @@
+"""Combines the activity that each router has recorded into the rates and charts of the whole cluster."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from typing import Final
+
+from msgspec import Struct
+
+from holdfast.protocol.relay import RouterState
+
+from ..peers import Query
+from ..status import Amounts
+from .activity import Activity
+from .history import EVERY_S, RANGES, Point, RangeName, highest, point_of
+from .routers import Coverage, Routers
+
+RECENT: Final = 3
+"""The number of samples over which current rates are averaged, because a single sample is noisy."""
+
+
+class Chart(Struct, frozen=True):
+    """A tenant's activity in a time range. The lists have one value per point, oldest first."""
+
+    step_ms: int
+    rates: list[dict[str, float] | None]
+    """The operations per second by outcome, or None for a time of which no router has a record."""
+    used: list[Amounts | None]
+    """The highest quota usage."""
+    totals: dict[str, int]
+    lost_ms: int | None
+    """How long ago operations in this range were last lost from the record, or None if none were lost."""
+
+
+class Figures(Struct, frozen=True):
+    recent: list[dict[str, float]]
+    """The current operations per second by outcome, for each tenant."""
+    chart: Chart | None
+    coverage: Coverage
+
+
+class Series(Struct, frozen=True):
+    """A tenant's activity on one router. Sample numbers are those of that router, so clocks need not agree."""
+
+    now: int
+    since: int
+    """The last sample that the record lacks, or 0 if it begins with the start of the router."""
+    left: int
+    """The last sample at which another router disappeared with its record, or 0."""
+    points: list[Point]
+
+
+class _Request(Struct, frozen=True):
+    tenants: list[int]
+    range: RangeName | None
+    """The range of the first tenant's series, or None if no series is needed."""
+
+
+class _Recent(Struct, frozen=True, array_like=True):
+    """The current rates of :attr:`Point.counts` and :attr:`Point.failures`."""
+
+    counts: dict[str, float]
+    failures: dict[str, float]
+
+
+class _Response(Struct, frozen=True):
+    recent: list[_Recent]
+    series: Series | None
+
+
+_ACTIVITY: Final = Query("console.activity", _Request, _Response)
+
+
+class ClusterActivity:
+    """Sums the activity of all routers, and reports this router's activity to the others."""
+
+    def __init__(self, routers: Routers, activity: Activity) -> None:
+        self._routers = routers
+        self._activity = activity
+        self._others: set[str] = set()
+        self._left = 0
+        activity.on_sample = self._look_for_departures
+        routers.peers.serve(_ACTIVITY, self._own)
+
+    def _look_for_departures(self) -> None:
+        """Note whether a router has stopped or failed since the previous sample."""
+        running = {each.identity for each in self._routers.peers.others() if each.state is RouterState.UP}
+        if self._others - running:
+            self._left = self._activity.now
+        self._others = running
+
+    async def figures(self, tenants: list[int], name: RangeName | None, *, operator: bool) -> Figures:
+        await self._activity.watch_usage(tenants)
+        gathered = await self._routers.peers.gather(_ACTIVITY, _Request(tenants, name))
+        found = gathered.responses.values()
+        recent = [_combine_recent(rates) for rates in zip(*(each.recent for each in found), strict=True)]
+        chart = combine([each.series for each in found if each.series is not None], name) if name else None
+        return Figures(recent, chart, self._routers.coverage(gathered, operator))
+
+    def _own(self, request: _Request) -> _Response:
+        activity, series = self._activity, None
+        activity.watch(request.tenants)
+        if request.range is not None:
+            history = activity.of(request.tenants[0])
+            points = history.points(request.range, RANGES[request.range].points)
+            series = Series(activity.now, history.since, self._left, points)
+        return _Response([self._recent(tenant) for tenant in request.tenants], series)
+
+    def _recent(self, tenant: int) -> _Recent:
+        now, history = self._activity.now, self._activity.of(tenant)
+        points = [point for point in history.points("5m", RECENT) if point.at > now - RECENT]
+        samples = min(max(now - history.since, 1), RECENT)
+        counts, failures = _sum(each.counts for each in points), _sum(each.failures for each in points)
+        return _Recent(_per_second(counts, samples), _per_second(failures, samples))
+
+
+def _combine_recent(routers: Sequence[_Recent]) -> dict[str, float]:
+    failures = max((each.failures for each in routers), key=lambda rates: sum(rates.values()))
+    return _sum([failures, *(each.counts for each in routers)])
+
+
+def combine(routers: list[Series], name: RangeName) -> Chart:
+    """Sum the series of several routers, aligned at their latest points."""
+    step, length = RANGES[name]
+    rates: list[dict[str, float] | None] = [None] * length
+    used: list[Amounts | None] = [None] * length
+    totals: Counter[str] = Counter()
+    filled = [list(_filled(series, name)) for series in routers]
+    # Every router records the same failures of the groups, so take only the most complete record of them.
+    witness = max(filled, key=lambda points: sum(sum(point.failures.values()) for point, _ in points))
+    for points in filled:
+        for position, (point, samples) in enumerate(points):
+            if samples > 0:
+                counts = Counter(point.counts) + Counter(point.failures if points is witness else {})
+                rates[position] = _sum([rates[position] or {}, _per_second(counts, samples)])
+                used[position] = highest(used[position], point.peak)
+                totals.update(counts)
+    ages = [each.now - lost for each in routers if (lost := max(each.since, each.left))]
+    lost_ms = int(1000 * EVERY_S * min(ages)) if ages and min(ages) < step * length else None
+    return Chart(int(1000 * EVERY_S * step), rates, used, dict(totals), lost_ms)
+
+
+def _filled(series: Series, name: RangeName) -> Iterator[tuple[Point, int]]:
+    """Yield every point of the range, including omitted ones, with the number of samples that it covers."""
+    step, length = RANGES[name]
+    last = point_of(series.now, name)
+    stored = {point.at: point for point in series.points}
+    used = next((point.used for point in reversed(series.points) if point.at <= last - length), None)
+    for at in range(last - length + 1, last + 1):
+        point = stored.get(at) or Point(at, {}, {}, used, used)
+        used = point.used
+        yield point, min(at * step, series.now) - max((at - 1) * step, series.since)
+
+
+def _per_second(counts: Mapping[str, float], samples: int) -> dict[str, float]:
+    return {outcome: count / (samples * EVERY_S) for outcome, count in counts.items()}
+
+
+def _sum(parts: Iterable[Mapping[str, float]]) -> dict[str, float]:
+    total: dict[str, float] = {}
+    for part in parts:
+        for outcome, amount in part.items():
+            total[outcome] = total.get(outcome, 0) + amount
+    return total

@@ -1,0 +1,122 @@
+"""Lists the SDK connections of all routers for the console."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from operator import attrgetter
+from time import monotonic
+from typing import Annotated, Final, Literal
+
+from msgspec import Meta, Struct
+
+from holdfast.protocol.limits import LIST_PAGE_MAX
+from holdfast.protocol.tenants import OPERATOR, KeyRole, Principal, Tenant
+
+from ..operations.requests import Asked
+from ..peers import Query
+from ..sdk.connection import ClientConnection
+from .routers import Coverage, Routers, name_of
+
+
+class ConnectionQuery(Asked, frozen=True, kw_only=True):
+    tenant: str = ""
+    """The tenant id. If it is empty, the operator sees all tenants and other callers see their own."""
+    text: Annotated[str, Meta(max_length=256)] = ""
+    """A part of the address, the key's id or name, the client or the router's name."""
+    sort: Literal["address", "tenant", "key_name", "client", "router", "age_ms", "received", "in_flight"] = "age_ms"
+    descending: bool = False
+    limit: Annotated[int, Meta(ge=1, le=LIST_PAGE_MAX)] = 100
+
+
+class ConnectionView(Struct, frozen=True):
+    address: str
+    tenant: str
+    key: str
+    key_name: str
+    client: str
+    router: str
+    age_ms: int
+    received: int
+    """The number of messages that the client has sent."""
+    in_flight: int
+    paused: bool
+    """Whether the router has stopped reading from the connection."""
+
+
+class ConnectionList(Struct, frozen=True):
+    connections: list[ConnectionView]
+    total: int
+    """The number of matching connections, including those beyond the limit."""
+    coverage: Coverage
+
+
+class _Search(Struct, frozen=True):
+    query: ConnectionQuery
+    tenant: int | None
+    key: str
+    """The only key whose connections the caller may see, or empty."""
+    operator: bool
+
+
+class _Found(Struct, frozen=True):
+    connections: list[ConnectionView]
+    total: int
+
+
+_SEARCH: Final = Query("console.connections", _Search, _Found)
+
+
+class ClusterConnections:
+    """Searches the connections of all routers, and responds to the searches of the others."""
+
+    def __init__(
+        self,
+        routers: Routers,
+        callers: Callable[[], Iterable[ClientConnection]],
+        tenants: Callable[[], Mapping[int, Tenant]],
+    ) -> None:
+        self._routers = routers
+        self._callers = callers
+        self._tenants = tenants
+        routers.peers.serve(_SEARCH, self._own)
+
+    async def search(self, query: ConnectionQuery, tenant: int | None, me: Principal) -> ConnectionList:
+        """Return the first matching connections of a tenant, or of all tenants if ``tenant`` is None.
+
+        As with the usage of keys, only an administrator of the whole tenant sees the addresses of other keys.
+        """
+        operator = me.tenant == OPERATOR
+        key = "" if operator or (me.role == KeyRole.ADMIN and not me.prefix) else me.key
+        gathered = await self._routers.peers.gather(_SEARCH, _Search(query, tenant, key, operator))
+        found = gathered.responses.values()
+        first = _first([view for each in found for view in each.connections], query)
+        return ConnectionList(first, sum(each.total for each in found), self._routers.coverage(gathered, operator))
+
+    def _own(self, search: _Search) -> _Found:
+        text = search.query.text.casefold()
+        found = [
+            view
+            for view in self._views(search)
+            if text in f"{view.address}\n{view.key}\n{view.key_name}\n{view.client}\n{view.router}".casefold()
+        ]
+        return _Found(_first(found, search.query), len(found))
+
+    def _views(self, search: _Search) -> Iterator[ConnectionView]:
+        tenants, now_s, router = self._tenants(), monotonic(), name_of(self._routers.peers.me, search.operator)
+        key_names: dict[str, str] = {}
+        for caller in self._callers():
+            who = caller.principal
+            if who is None or search.tenant not in (None, who.tenant) or search.key not in ("", who.key):
+                continue
+            if (tenant := tenants.get(who.tenant)) is None:
+                continue
+            if who.key not in key_names:
+                key_names |= {key.id: key.name for key in tenant.keys}
+            yield ConnectionView(
+                caller.connection.peer, tenant.id, who.key, key_names.get(who.key, ""), caller.agent, router,
+                int(1000 * (now_s - caller.since_s)), caller.connection.received, caller.outstanding, caller.paused,
+            )  # fmt: skip
+
+
+def _first(views: list[ConnectionView], query: ConnectionQuery) -> list[ConnectionView]:
+    return sorted(views, key=attrgetter(query.sort, "address"), reverse=query.descending)[: query.limit]

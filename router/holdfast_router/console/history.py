@@ -1,0 +1,83 @@
+"""One tenant's activity on one router over time, stored at several resolutions in a bounded amount of memory."""
+
+from __future__ import annotations
+
+from collections import Counter, deque
+from collections.abc import Mapping
+from typing import Final, Literal, NamedTuple
+
+from msgspec import Struct
+
+from holdfast.protocol.frames import decoder, encode
+
+from ..status import Amounts
+
+EVERY_S: Final = 2.0
+
+RangeName = Literal["5m", "1h", "24h"]
+
+
+class Range(NamedTuple):
+    step: int
+    """The number of samples that are combined into one point."""
+    points: int
+
+
+RANGES: Final[dict[RangeName, Range]] = {"5m": Range(1, 150), "1h": Range(15, 120), "24h": Range(300, 144)}
+
+
+class Point(Struct, array_like=True):
+    at: int
+    """The sequence number of the point in its range. Points without requests or changes in usage are omitted."""
+    counts: dict[str, int]
+    """The number of operations on this router with each outcome that occurred."""
+    failures: dict[str, int]
+    """The timeouts and refusals that the groups have counted. They include those of all routers."""
+    used: Amounts | None
+    """The last quota usage, or None if it is unknown because a group is not responding."""
+    peak: Amounts | None
+    """The highest quota usage."""
+
+
+_decode_point: Final = decoder(Point)
+
+
+def point_of(sample: int, name: RangeName) -> int:
+    """Return the number of the point that includes a sample. Samples and points are numbered from 1."""
+    return -(-sample // RANGES[name].step)
+
+
+class History:
+    """The points of all ranges. ``since`` is the last sample whose operations the history may lack."""
+
+    def __init__(self, since: int) -> None:
+        self.since = self.last = since
+        self.used: Amounts | None = None
+        # An encoded point takes a fraction of the memory of a decoded one.
+        self._closed = {name: deque[bytes](maxlen=each.points) for name, each in RANGES.items()}
+        self._open: dict[RangeName, Point] = {}
+
+    def add(self, sample: int, counts: Mapping[str, int], failures: Mapping[str, int], used: Amounts | None) -> None:
+        self.last, self.used = sample, used
+        for name in RANGES:
+            at, point = point_of(sample, name), self._open.get(name)
+            if point is not None and point.at == at:
+                point.counts = dict(Counter(point.counts) + Counter(counts))
+                point.failures = dict(Counter(point.failures) + Counter(failures))
+                point.used, point.peak = used, highest(point.peak, used)
+            else:
+                if point is not None:
+                    self._closed[name].append(encode(point))
+                self._open[name] = Point(at, dict(counts), dict(failures), used, used)
+
+    def points(self, name: RangeName, count: int) -> list[Point]:
+        """Return the latest ``count`` stored points and the one before them, oldest first."""
+        if name not in self._open:
+            return []
+        return [*map(_decode_point, list(self._closed[name])[-count:]), self._open[name]]
+
+
+def highest(one: Amounts | None, other: Amounts | None) -> Amounts | None:
+    if one is None or other is None:
+        return one or other
+    return max(one[0], other[0]), max(one[1], other[1]), max(one[2], other[2])

@@ -1,0 +1,65 @@
+"""Describes which routers the console's figures cover, and limits how often a tenant makes all routers work."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from math import ceil
+from typing import Any, Final
+
+from msgspec import Struct
+
+from holdfast.protocol.errors import Throttled
+from holdfast.protocol.relay import RouterRecord
+from holdfast.protocol.tenants import OPERATOR
+
+from ..admission.limiter import TokenBucket
+from ..peers import Gathered, Peers
+
+QUERIES_PER_S: Final = 20
+QUERIES_BURST: Final = 100
+"""The limits on a tenant's console requests that go to all routers. They are separate from the limit on administrative
+requests, so that open pages cannot keep a small tenant from revoking a key."""
+BUCKETS_KEPT: Final = 1000
+
+
+class Coverage(Struct, frozen=True):
+    """The routers from which a result comes."""
+
+    responded: int
+    missing: int
+    """The number of routers that are down, did not respond in time, or run a release that cannot respond."""
+    names: list[str]
+    """The names of the missing routers, as far as they are known. Only the operator sees them."""
+
+
+def name_of(router: RouterRecord, operator: bool) -> str:
+    """Return the name by which a caller knows a router. Tenants do not see the addresses of servers."""
+    return router.name if operator else router.identity[:6]
+
+
+class Routers:
+    """The cluster's routers. ``live`` returns their number as the meta group counts it, which is known even if the
+    nodes relay no messages."""
+
+    def __init__(self, peers: Peers, live: Callable[[], int], clock: Callable[[], float]) -> None:
+        self.peers = peers
+        self._live = live
+        self._clock = clock
+        self._buckets: dict[int, TokenBucket] = {}
+
+    def coverage(self, gathered: Gathered[Any], operator: bool) -> Coverage:
+        missing = max(len(gathered.missing), 0 if self.peers.others() else self._live() - 1)
+        return Coverage(len(gathered.responses), missing, [router.name for router in gathered.missing if operator])
+
+    def charge(self, tenant: int) -> None:
+        """Count one query to all routers, or raise :class:`Throttled`. The operator is exempt."""
+        if tenant == OPERATOR:
+            return
+        now = self._clock()
+        if tenant not in self._buckets:
+            if len(self._buckets) >= BUCKETS_KEPT:
+                self._buckets = {at: each for at, each in self._buckets.items() if each.full_after_s(now) > 0}
+            self._buckets[tenant] = TokenBucket(QUERIES_PER_S, QUERIES_BURST, now)
+        if not self._buckets[tenant].take(1, now):
+            text = f"the console accepts {QUERIES_PER_S} requests per second from a tenant: close some of its pages"
+            raise Throttled(text, ceil(1000 / QUERIES_PER_S), "administration", QUERIES_PER_S)

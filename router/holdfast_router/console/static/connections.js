@@ -1,0 +1,64 @@
+// The Connections page, which lists the SDK and agent connections of all routers.
+
+import { ask, query } from "./api.js";
+import { duration, field, h, hint, number, own } from "./dom.js";
+import { partial } from "./outcomes.js";
+import { sortable } from "./sorting.js";
+
+const PAGE = 100;
+const LIMIT_MAX = 1000;
+const ORDER = { by: "age_ms", descending: true };
+
+export const connections = {
+  id: "connections",
+  title: "Connections",
+  about: "both",
+  every: 4000,
+  load(scope) {
+    const { by: sort, descending } = scope.kept.order ?? ORDER;
+    scope.kept.limit ??= PAGE;
+    return ask("GET", query("connections", { tenant: scope.asked, text: scope.params.text, sort, descending, limit: scope.kept.limit }));
+  },
+  view(scope, { connections, total, coverage }) {
+    const submit = (event) => {
+      event.preventDefault();
+      location.hash = scope.to("connections", { text: event.target.elements.text.value.trim() });
+    };
+    const more = () => {
+      scope.kept.limit += PAGE;
+      scope.reload();
+    };
+    const rows = connections.map((one) => ({
+      key: `${one.router} ${one.address}`,
+      cells: [
+        one.address,
+        ...(scope.tenant ? [] : [h("a", { href: scope.to("connections", { tenant: one.tenant }) }, one.tenant)]),
+        own(one.key_name || one.key, { title: `Key ${one.key}` }),
+        one.client ? own(one.client) : "–",
+        one.router,
+        duration(one.age_ms),
+        number(one.received),
+        [one.paused && h("span", { class: "warn" }, "paused, "), number(one.in_flight)],
+      ],
+    }));
+    const columns = [
+      ["Address", "short", "address"], ...(scope.tenant ? [] : [["Tenant", null, "tenant"]]), ["Key", null, "key_name"],
+      ["Client", null, "client"], ["Router", "short", "router"], ["Open for", "figure", "age_ms"], ["Messages", "figure", "received"],
+      ["In flight", "figure", "in_flight"],
+    ];
+    const { me, params } = scope;
+    const isCut = total > rows.length;
+    const input = h("input", { type: "search", name: "text", value: params.text, maxlength: 256, "aria-keyshortcuts": "/" });
+    return [
+      h("form", { class: "filters", role: "search", onsubmit: submit }, field("Address, key, client or router", input), h("button", {}, "Search")),
+      partial(coverage, "The connections"),
+      sortable(scope, "Connections", columns, rows, params.text ? "No connection matches." : "No SDK is connected.", { order: ORDER, isSorted: true }),
+      isCut && hint(`Showing the first ${number(rows.length)} of ${number(total)} connections. Sort or search to find others.`),
+      isCut && scope.kept.limit < LIMIT_MAX && h("button", { type: "button", onclick: more }, "Show more"),
+      hint(
+        "The list has the connections of SDKs, agents and commands. HTTP and gRPC callers appear under API keys.",
+        !me.operator && (me.role !== "admin" || me.prefix !== "") && " Only administrators can see the connections of other keys.",
+      ),
+    ];
+  },
+};

@@ -1,0 +1,77 @@
+// The operator's dialogs for creating a tenant and changing its quotas.
+
+import { act, askFor, showSecret } from "./actions.js";
+import { admin, ask } from "./api.js";
+import { announce, field, h, hint, options } from "./dom.js";
+
+/** The description of each quota. */
+export const QUOTAS = {
+  rate: "Operations per second",
+  held: "Locks held",
+  waiters: "Waiting acquires",
+  sessions: "Sessions",
+  burst: "Operations in a burst",
+  in_flight: "Operations in flight",
+  waiters_per_lock: "Waiting acquires per lock",
+  ttl_ms: "Longest TTL, ms",
+  metadata_bytes: "Metadata, bytes",
+};
+
+const amountField = (label, name, value, min = 0) =>
+  field(label, h("input", { type: "number", name, value, min, step: 1, placeholder: "as in the plan" }));
+
+const amountFields = (tenant) =>
+  h(
+    "div",
+    { class: "pairs" },
+    Object.entries(QUOTAS).map(([name, label]) => amountField(label, name, tenant?.quotas[name])),
+    amountField("Weight", "weight", tenant?.weight, 1),
+  );
+
+const planField = (plans, chosen, onchange) =>
+  field("Plan", h("select", { name: "plan", onchange }, options(chosen, plans.map((plan) => [plan, plan]))));
+
+/** Return the weight and quotas that the user has entered. */
+function amountsOf(given) {
+  const entered = Object.keys(QUOTAS).filter((name) => given[name] !== "");
+  const quotas = Object.fromEntries(entered.map((name) => [name, Number(given[name])]));
+  return { quotas, weight: given.weight === "" ? null : Number(given.weight) };
+}
+
+export async function createTenant(scope) {
+  const found = await act(scope, "", () => ask("GET", "plans"));
+  if (!found) return;
+  const made = await askFor({
+    title: "Create a tenant",
+    fields: [
+      field("Id (lowercase letters, digits and hyphens)", h("input", { name: "id", maxlength: 63, required: true, autocomplete: "off" })),
+      planField(found.plans, found.default),
+      amountFields(null),
+    ],
+    action: "Create tenant",
+    send: (given) => admin("tenant.create", { id: given.id, plan: given.plan, ...amountsOf(given) }),
+  });
+  if (!made) return;
+  announce(`Tenant ${made.tenant.id} was created`);
+  scope.reload();
+  await showSecret(made.api_key);
+}
+
+export async function editQuotas(scope, tenant) {
+  const found = await act(scope, "", () => ask("GET", "plans"));
+  if (!found) return;
+  const clear = (event) => event.target.form.querySelectorAll("input").forEach((input) => (input.value = ""));
+  const changed = await askFor({
+    title: `Quotas of ${tenant.id}`,
+    fields: [
+      planField([...new Set([...found.plans, tenant.plan])], tenant.plan, clear),
+      amountFields(tenant),
+      hint("An empty field gets the plan's value. Selecting a plan empties all fields."),
+    ],
+    action: "Save quotas",
+    // The version keeps the request from undoing a change that was made while the dialog was open.
+    send: (given) => admin("tenant.set", { tenant: tenant.id, version: tenant.version, plan: given.plan, ...amountsOf(given) }),
+  });
+  if (changed) announce("The quotas were saved");
+  scope.reload();
+}

@@ -1,0 +1,188 @@
+"""Browser tests for the pages that cover several routers, recipes, and the administration of tenants."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from datetime import UTC, datetime
+
+import pytest
+from selenium.webdriver.common.keys import Keys
+
+import holdfast
+import holdfast.sync
+from holdfast.cluster import LocalCluster, Shape
+
+from .browser import DESKTOP, PHONE, Browser, needs_browser
+from .conftest import Served, another_router
+
+pytestmark = [needs_browser, pytest.mark.long]
+
+
+def check_accessible(browser: Browser) -> None:
+    for size, theme in ((PHONE, "dark"), (DESKTOP, "light")):
+        browser.look(size, theme)
+        assert browser.violations() == []
+        assert browser.execute_script("return document.documentElement.scrollWidth") <= size[0]
+
+
+def column(browser: Browser, table: str, title: str) -> list[str]:
+    return [row[title] for row in browser.rows(table)]
+
+
+@contextmanager
+def failing(url: str, key: str) -> Iterator[None]:
+    """Inside the block, keep timing out on a lock and asking for a TTL above the quota."""
+    done = threading.Event()
+
+    def fail() -> None:
+        while not done.is_set():
+            with suppress(holdfast.LockTimeout):
+                client.lock("busy", wait=0.2).acquire()
+            with suppress(holdfast.HoldfastError):
+                client.lock("long", ttl=7200).acquire()
+
+    with holdfast.sync.connect(url, key) as client, client.lock("busy"):
+        thread = threading.Thread(target=fail)
+        thread.start()
+        try:
+            yield
+        finally:
+            done.set()
+            thread.join()
+
+
+def test_console_shows_work_of_other_router_and_says_when_it_is_down(
+    served: Served, browser: Browser, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with (
+        LocalCluster(shape=Shape(1, 1, 1)) as cluster,
+        another_router(cluster, "--trace-ratio", "1") as (process, second),
+    ):
+        monkeypatch.setattr(browser, "origin", cluster.http_url)
+        key = Served(cluster, served.http, "").admin("tenant.create", id="far", plan="free")["api_key"]
+        port = f":{second['address'].rpartition(':')[2]}"
+        browser.sign_in(cluster.operator_key)
+        browser.one("main .lead", "All 2 routers")
+        with failing(f"holdfast://{second['address']}", key):
+            browser.open("tenants")
+            browser.one("tbody small", "TTL too long")
+            rates = ("Operations/s", "Timeouts/s")
+            browser.until(lambda: all(column(browser, "Tenants", title)[1] != "0" for title in rates))
+            browser.open("quotas?tenant=far&range=1h")
+            assert set(column(browser, "Recent refusals", "Reason")) == {"TTL too long", "wait timed out"}
+            assert browser.texts(".note") == []
+            browser.open("connections?text=first")
+            assert [row["Tenant"] for row in browser.rows("Connections") if row["Router"].endswith(port)] == ["far"]
+            check_accessible(browser)
+            browser.open("traces?only=waited")
+            assert column(browser, "Recent traces", "Router")[0].endswith(port)
+            browser.press("acquire", within="tbody")
+            browser.one("article dd", port)
+
+        process.kill()
+        browser.open("cluster")
+        browser.one("main .problem", port)
+        assert [row["State"] for row in browser.rows("Servers") if row["Server"].endswith(port)] == ["down"]
+        for page in ("tenants", "traces", "connections"):
+            browser.open(page)
+            assert port in browser.one(".partial", "cover 1 of 2 routers").text
+        browser.sign_in(key)
+        assert "One router is down" in browser.one(".partial", "cover 1 of 2 routers").text
+        browser.press("Last 24 hours")
+        browser.one(".scale", "1 d ago")
+        browser.one("main .note", "Partial history")
+        check_accessible(browser)
+
+
+def test_operator_creates_tenant_and_edits_its_quotas(served: Served, browser: Browser) -> None:
+    browser.sign_in(served.cluster.operator_key)
+    browser.open("tenants")
+    browser.press("Create tenant")
+    browser.one("dialog input[name=rate]").send_keys("33")
+    browser.one("dialog option[value=free]").click()
+    browser.one("dialog input[name=id]").send_keys("shop", Keys.ENTER)
+    browser.one("dialog .problem", "shop")
+    check_accessible(browser)
+    browser.one("dialog input[name=id]").send_keys("-2", Keys.ENTER)
+    key = browser.one("dialog input[readonly]").get_attribute("value")
+    browser.press("Close")
+    made = served.admin("tenant.show", tenant="shop-2")
+    assert (made["plan"], made["quotas"]["rate"], made["quotas"]["burst"]) == ("free", 33, 200)
+
+    browser.until(lambda: browser.one('[aria-label="Edit quotas of shop-2"]').click() or True)
+    browser.one("dialog input[name=held]").send_keys(Keys.BACKSPACE, Keys.ENTER)
+    browser.one("#news", "The quotas were saved")
+    assert served.admin("tenant.show", tenant="shop-2")["quotas"] == made["quotas"] | {"held": 100}
+
+    browser.open("quotas?tenant=shop-2")
+    browser.press("Edit quotas")
+    field = browser.one("dialog input[name=held]")
+    served.admin("tenant.set", tenant="shop-2", quotas={"rate": 44})
+    field.send_keys("0", Keys.ENTER)
+    browser.one("dialog .problem")
+    assert served.admin("tenant.show", tenant="shop-2")["quotas"] == made["quotas"] | {"held": 100, "rate": 44}
+
+    browser.sign_in(key)
+    browser.open("quotas")
+    assert browser.texts("main button") == []
+
+
+async def test_jobs_queues_and_elections_are_listed_and_sorted(served: Served, browser: Browser) -> None:
+    def look() -> None:
+        browser.sign_in(key)
+        browser.open("jobs")
+        (job,) = browser.rows("Jobs")
+        assert (job["Job"], job["State"][:11]) == ("report", "running for")
+        shown = datetime.fromisoformat(browser.one("tbody time").get_attribute("datetime"))
+        assert shown == datetime.fromtimestamp(run.window, UTC)
+        assert str(int(run.window)) not in job["Last window"]
+        check_accessible(browser)
+
+        browser.open("elections")
+        rows = browser.rows("Elections")
+        assert [(row["Election"], row["Leader's value"]) for row in rows] == [("scheduler", "10.0.0.1:80")]
+        check_accessible(browser)
+
+        browser.open("queues")
+        rows = [(row["Queue"], row["Available"], row["Claimed"]) for row in browser.rows("Queues")]
+        assert rows == [("mail:", "9", "0"), ("orders/", "10", "1")]
+        for order, first in (("descending", "orders/"), ("ascending", "mail:")):
+            browser.press("Available")
+            browser.one(f"th[aria-sort={order}]", "Available")
+            assert column(browser, "Queues", "Queue")[0] == first
+        check_accessible(browser)
+
+    key = served.admin("tenant.create", id="recipes")["api_key"]
+    async with holdfast.connect(served.cluster.url, key) as client:
+        await client.offer(*(f"orders/{n}" for n in range(11)), *(f"mail:{n}" for n in range(9)))
+        async with (
+            client.lock("plain"),
+            client.claim_any(prefix="orders/"),
+            client.once("report", every=3600) as run,
+            client.election("scheduler").campaign("10.0.0.1:80", handle_sigterm=False),
+        ):
+            await asyncio.to_thread(look)
+
+
+def test_traces_are_searched_by_duration_and_time(served: Served, browser: Browser) -> None:
+    def search(**fields: str) -> list[str]:
+        browser.open("traces?lock=timed")
+        for name, value in fields.items():
+            browser.execute_script("arguments[0].value = arguments[1]", browser.one(f"[name={name}]"), value)
+        browser.press("Search")
+        browser.one(f'[data-key^="page-"][data-key*="{next(iter(fields))}="]')
+        return column(browser, "Recent traces", "Outcome")
+
+    served.traced("/v1/acquire", served.shop, name="timed", ttl_ms=600_000)
+    served.traced("/v1/acquire", served.shop, name="timed", wait_ms=300)
+    browser.sign_in(served.shop)
+    assert "409" in search(min_ms="300")
+    assert "409" not in search(max_ms="299.5")
+    assert search(since="2001-01-01T00:00", until="2999-01-01T00:00") == ["409", "200"]
+    browser.press("Started", within="thead")
+    browser.one("th[aria-sort=ascending]")
+    assert column(browser, "Recent traces", "Outcome") == ["200", "409"]
+    assert search(until="2001-01-01T00:00") == search(since="2999-01-01T00:00") == []
