@@ -11,6 +11,7 @@ import base64
 import math
 import random
 import time
+from collections.abc import Callable
 from contextlib import AsyncExitStack, suppress
 from io import BytesIO
 from pathlib import Path
@@ -28,6 +29,7 @@ from holdfast.otel import Telemetry
 from loadtests.harness.local_agent import local_agent
 
 from .browser import DESKTOP, PHONE, Browser, browsing
+from .conftest import another_router
 
 DOCS: Final = Path(__file__).parents[3] / "docs" / "images"
 DOCUMENTED: Final = ("overview", "lock", "trace", "cluster", "trace-phone")
@@ -37,12 +39,14 @@ CONTENDED: Final = ((HOT, 4, 1.2), ("invoices/next-number", 3, 0.1), ("reports/d
 HEIGHT_MAX: Final = 1200
 
 
-async def work(client: holdfast.Client, name: str, worker: str, hold_s: float, pause_s: float) -> None:
+async def work(
+    client: holdfast.Client, name: str, worker: str, hold_s: float, pause_s: float, wait: float = 20
+) -> None:
     """Acquire and release a lock in a loop, at a rate that rises and falls. ``{}`` in the name becomes a random
     number."""
     while True:
         with suppress(holdfast.HoldfastError):
-            async with client.lock(name.format(random.randrange(10**5)), wait=20, metadata=worker):
+            async with client.lock(name.format(random.randrange(10**5)), wait=wait, metadata=worker):
                 await asyncio.sleep(hold_s * random.uniform(0.5, 1.5))
         await asyncio.sleep(pause_s * random.random() * (1.2 + math.sin(time.monotonic() / 20)))
 
@@ -50,16 +54,24 @@ async def work(client: holdfast.Client, name: str, worker: str, hold_s: float, p
 async def run(cluster: LocalCluster, seconds: float, everything: Path | None) -> None:
     async with AsyncExitStack() as stack:
         enter = stack.enter_async_context
+        second, listening = stack.enter_context(another_router(cluster, "--trace-ratio", "0.05"))
+        urls = cluster.url, f"holdfast://{listening['address']}"
         operator = await enter(holdfast.admin.connect(cluster.url, cluster.operator_key))
         shop = await operator.create_tenant("shop", rate=500, held=100, waiters=50, sessions=50)
         crawler = await operator.create_tenant("crawler", rate=5, burst=5)
         keys = [(await operator.create_key("shop", name=name)).api_key for name in ("checkout", "warehouse")]
-        clients = [await enter(holdfast.connect(cluster.url, key)) for key in keys]
+        clients = [await enter(holdfast.connect(url, key)) for url, key in zip(urls, keys, strict=True)]
         throttled = await enter(holdfast.connect(cluster.url, crawler.api_key))
         for number, client in enumerate(clients):
             session = await enter(client.session(metadata=f"scheduler-{number}"))
             await session.lock(f"partitions/{number}").acquire()
-        workers = [work(clients[0], "orders/{}", f"web-{number}", 0.3, 0.8) for number in range(40)]
+        await clients[0].offer(*(f"emails/{number}" for number in range(12)), "exports/2026-q3", "exports/2026-q4")
+        await enter(clients[1].claim_any(prefix="emails/"))
+        await enter(clients[1].once("jobs/rollup", every=3600))
+        async with clients[0].once("jobs/billing", every=86400):
+            await enter(clients[0].election("scheduler").campaign("10.0.0.7:8080", handle_sigterm=False))
+        workers = [work(clients[number % 2], "orders/{}", f"web-{number}", 0.3, 0.8) for number in range(40)]
+        workers += [work(clients[1], "partitions/0", "impatient", 0, 1, wait=0.5)]
         workers += [work(throttled, "pages/{}", f"crawler-{number}", 0.1, 0.2) for number in range(8)]
         for name, count, hold_s in CONTENDED:
             workers += [work(clients[at % 2], name, f"worker-{at}", hold_s, hold_s) for at in range(count)]
@@ -67,7 +79,7 @@ async def run(cluster: LocalCluster, seconds: float, everything: Path | None) ->
         for worker in workers:
             stack.callback(group.create_task(worker).cancel)
         await asyncio.sleep(seconds)
-        await asyncio.to_thread(visit, cluster, shop.api_key, keys[0], everything)
+        await asyncio.to_thread(visit, cluster, shop.api_key, keys[0], everything, second.kill)
 
 
 def traced_acquire(agent_url: str, key: str) -> str:
@@ -84,7 +96,9 @@ def traced_acquire(agent_url: str, key: str) -> str:
     return f"{span.get_span_context().trace_id:032x}"
 
 
-def visit(cluster: LocalCluster, admin_key: str, worker_key: str, everything: Path | None) -> None:
+def visit(
+    cluster: LocalCluster, admin_key: str, worker_key: str, everything: Path | None, kill_router: Callable[[], None]
+) -> None:
     with browsing(cluster.http_url) as browser, local_agent(cluster) as (_, agent_url):
 
         def take(page: str, suffix: str = "") -> None:
@@ -102,12 +116,22 @@ def visit(cluster: LocalCluster, admin_key: str, worker_key: str, everything: Pa
         httpx.post(f"{cluster.http_url}/v1/admin", json=broken, headers=headers).raise_for_status()
         for page in (
             *("overview", f"lock?name={HOT}", "locks", "contention", "sessions", "traces", f"trace?id={trace_id}"),
-            *("quotas", "usage", "keys", "audit"),
+            *("quotas", "usage", "keys", "audit", "jobs", "queues", "elections", "connections"),
         ):
             take(page)
+        take("overview?range=1h", "-hour")
         browser.sign_in(cluster.operator_key)
-        for page in ("tenants", "usage", "traces", "quotas?tenant=crawler"):
+        for page in ("tenants", "usage", "traces", "connections", "quotas?tenant=crawler"):
             take(page, "-operator")
+        browser.press("Edit quotas")
+        browser.one("dialog")
+        take("quotas?tenant=crawler", "-dialog")
+        browser.press("Cancel")
+        kill_router()
+        for page in ("tenants", "overview?tenant=shop"):
+            browser.open(page)
+            browser.one(".partial")
+            take(page, "-partial")
         cluster.kill(3)
         cluster.ready()
         take("cluster")

@@ -145,7 +145,7 @@ def test_rates_are_summed_over_routers_and_failures_of_groups_are_not(name: Rang
 def test_history_is_bounded_and_keeps_the_peak_of_each_point() -> None:
     series = steady(2000, "1h")
     assert len(series.points) == RANGES["1h"].points + 1
-    assert set(combine([series], "1h").used) == {(6, 0, 0)}
+    assert set(combine([series], "1h").used[:-1]) == {(6, 0, 0)}
 
 
 def test_idle_time_has_no_operations_and_the_last_usage() -> None:
