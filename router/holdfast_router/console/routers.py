@@ -48,7 +48,7 @@ class Routers:
         self._buckets: dict[int, TokenBucket] = {}
 
     def coverage(self, gathered: Gathered[Any], operator: bool) -> Coverage:
-        missing = max(len(gathered.missing), 0 if self.peers.others() else self._live() - 1)
+        missing = len(gathered.missing) + self.peers.unlisted(self._live())
         return Coverage(len(gathered.responses), missing, [router.name for router in gathered.missing if operator])
 
     def charge(self, tenant: int) -> None:

@@ -110,7 +110,7 @@ def test_operator_creates_tenant_and_edits_its_quotas(served: Served, browser: B
     key = browser.one("dialog input[readonly]").get_attribute("value")
     browser.press("Close")
     made = served.admin("tenant.show", tenant="shop-2")
-    assert (made["plan"], made["quotas"]["rate"], made["quotas"]["burst"]) == ("free", 33, 200)
+    assert (made["plan"], made["quotas"]["rate"], made["quotas"]["burst"]) == ("free", 33, 66)
 
     browser.until(lambda: browser.one('[aria-label="Edit quotas of shop-2"]').click() or True)
     browser.one("dialog input[name=held]").send_keys(Keys.BACKSPACE, Keys.ENTER)
@@ -120,10 +120,10 @@ def test_operator_creates_tenant_and_edits_its_quotas(served: Served, browser: B
     browser.open("quotas?tenant=shop-2")
     browser.press("Edit quotas")
     field = browser.one("dialog input[name=held]")
-    served.admin("tenant.set", tenant="shop-2", quotas={"rate": 44})
+    served.admin("tenant.set", tenant="shop-2", quotas={"waiters": 44})
     field.send_keys("0", Keys.ENTER)
     browser.one("dialog .problem")
-    assert served.admin("tenant.show", tenant="shop-2")["quotas"] == made["quotas"] | {"held": 100, "rate": 44}
+    assert served.admin("tenant.show", tenant="shop-2")["quotas"] == made["quotas"] | {"held": 100, "waiters": 44}
 
     browser.sign_in(key)
     browser.open("quotas")

@@ -116,8 +116,11 @@ export const cluster = {
     const all = nodes.toSorted((one, other) => one.node - other.node);
     const list = (kind, findings) =>
       findings.length > 0 && h("ul", { class: kind }, findings.map(({ text }) => h("li", {}, sentence(text))));
-    const well = [!warnings.length && h("span", { class: "good" }, "All is well. "), "Every node is responding, and every group has a leader.",
-      routers.length > 1 && ` All ${routers.length} routers are connected.`];
+    const well = [
+      !warnings.length && h("span", { class: "good" }, "All is well. "),
+      "Every node is responding, and every group has a leader.",
+      routers.length > 1 && ` All ${routers.length} routers are connected.`,
+    ];
     return [
       h("div", { role: "status" }, list("problem", troubles) || h("p", { class: "lead" }, well)),
       list("note warn", warnings),

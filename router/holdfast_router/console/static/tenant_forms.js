@@ -18,13 +18,16 @@ export const QUOTAS = {
 };
 
 const amountField = (label, name, value, min = 0) =>
-  field(label, h("input", { type: "number", name, value, min, step: 1, placeholder: "as in the plan" }));
+  field(label, h("input", { type: "number", name, value, min, step: 1, placeholder: name === "burst" ? "twice the rate" : "as in the plan" }));
+
+/** Return the value that the field of a quota starts with. A default burst stays empty, so that it follows the rate. */
+const initial = (quotas, name) => (name === "burst" && quotas?.burst === 2 * quotas?.rate ? undefined : quotas?.[name]);
 
 const amountFields = (tenant) =>
   h(
     "div",
     { class: "pairs" },
-    Object.entries(QUOTAS).map(([name, label]) => amountField(label, name, tenant?.quotas[name])),
+    Object.entries(QUOTAS).map(([name, label]) => amountField(label, name, initial(tenant?.quotas, name))),
     amountField("Weight", "weight", tenant?.weight, 1),
   );
 
@@ -66,7 +69,7 @@ export async function editQuotas(scope, tenant) {
     fields: [
       planField([...new Set([...found.plans, tenant.plan])], tenant.plan, clear),
       amountFields(tenant),
-      hint("An empty field gets the plan's value. Selecting a plan empties all fields."),
+      hint("An empty field gets its default. Selecting a plan empties all fields."),
     ],
     action: "Save quotas",
     // The version keeps the request from undoing a change that was made while the dialog was open.
