@@ -100,10 +100,13 @@ def _tls(options: argparse.Namespace) -> _Tls:
     peer = (options.tls_peer_cert or cert, options.tls_peer_key or key)
     if options.tls_ca is not None and None in peer:
         raise TlsUnusable("--tls-ca requires a certificate to present to nodes: set --tls-cert or --tls-peer-cert")
-    return _Tls(
-        Certificates(TlsFiles(cert, key, options.tls_client_ca)) if cert is not None else None,
-        Certificates(TlsFiles(*peer, options.tls_ca)) if options.tls_ca is not None else None,
-    )
+    clients = Certificates(TlsFiles(cert, key, options.tls_client_ca)) if cert is not None else None
+    nodes = Certificates(TlsFiles(*peer, options.tls_ca)) if options.tls_ca is not None else None
+    admitted = set(clients.material.authorities if clients else ())
+    if admitted and nodes and admitted <= set(nodes.material.authorities):
+        advice = "sign them with a CA that is not in --tls-ca, such as tenant-authority.pem of 'holdfast certs'"
+        log.warning("client certificates also open the metrics ports of nodes", extra={"advice": advice})
+    return _Tls(clients, nodes)
 
 
 def main() -> int:

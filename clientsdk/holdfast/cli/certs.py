@@ -13,6 +13,7 @@ from holdfast.protocol.installation import install_command
 from holdfast.protocol.typed import file_text, typed_path
 
 from .exits import Exit, Stop
+from .output import note
 
 _T = TypeVar("_T")
 
@@ -41,9 +42,12 @@ def certs(
 ) -> int:
     """Create certificates for trying out TLS.
 
-    This creates a certificate authority (CA) and certificates for the nodes, routers and clients of a cluster. Run it
-    again to renew the certificates; servers reload them automatically. The CA's private key stays in DIR, so move it to
-    a safe place. docs/operations/tls.md lists the requirements for certificates from another CA.
+    This creates a certificate authority (CA) and certificates for the nodes and routers of a cluster. client.pem is for
+    the operator's Prometheus, and reads the metrics of all tenants. Give tenants only tenant.pem and its key, which a
+    second CA signs: pass tenant-authority.pem to a router as --tls-client-ca.
+
+    Run the command again to renew the certificates; servers reload them automatically. The private keys of the CAs stay
+    in DIR, so move them to a safe place. docs/operations/tls.md lists the requirements for certificates from other CAs.
     """
     try:
         from holdfast.cluster.certificates import (  # noqa: PLC0415 - see the error
@@ -67,6 +71,7 @@ def certs(
         raise Stop(Exit.CONFIG, f"cannot create certificates: {error}") from None
     for path in made:
         print(path)
+    note("give tenants only authority.pem, tenant.pem and tenant-key.pem; client.pem reads the metrics of all tenants")
     return Exit.OK
 
 

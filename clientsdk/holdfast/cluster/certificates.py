@@ -1,4 +1,4 @@
-"""Creates a development CA, and certificates signed by it for the servers and clients of one cluster.
+"""Creates development CAs, and certificates signed by them for the servers and clients of one cluster.
 
 In production, any CA works that puts the names from ``holdfast.protocol.tls`` into the server certificates.
 """
@@ -24,6 +24,8 @@ from holdfast.protocol.addresses import typed_host
 from holdfast.protocol.tls import TlsUnusable, node_name, router_name
 
 AUTHORITY: Final = "authority"
+TENANT_AUTHORITY: Final = "tenant-authority"
+"""The CA of tenants' clients. It is separate, because metrics ports admit every certificate of the cluster's CA."""
 AUTHORITY_DAYS: Final = 3650
 ANY_NODE: Final = "node.holdfast"
 """An additional name in every node's certificate, because Prometheus expects one name for all targets of a job."""
@@ -44,9 +46,13 @@ class _Signer:
 def make_certificates(
     directory: Path, cluster: str, nodes: Sequence[int], *, hosts: Sequence[str] = (), days: int = 365
 ) -> list[Path]:
-    """Write ``authority.pem``, and a certificate and key for each node, for ``router`` and for ``client``.
+    """Write two CAs, and a certificate and key for each node, for ``router``, ``client`` and ``tenant``.
 
-    An existing CA is reused, and all other files are replaced. Keys are readable only by their owner.
+    ``authority.pem`` signs the certificates of the servers, and ``client.pem``, with which the operator's monitoring
+    reads the metrics of all tenants. ``tenant-authority.pem`` signs ``tenant.pem``, which is for tenants' clients and
+    opens only routers that trust this CA.
+
+    Existing CAs are reused, and all other files are replaced. Keys are readable only by their owner.
 
     Args:
         directory: The output directory, which is created if necessary.
@@ -56,7 +62,7 @@ def make_certificates(
         days: The validity period of the certificates.
 
     Returns:
-        The paths of the CA certificate and of the new certificates and keys.
+        The paths of the CA certificates and of the new certificates and keys.
 
     Raises:
         AuthorityUnusable: The existing CA files are invalid.
@@ -65,7 +71,8 @@ def make_certificates(
     """
     hosts = [certificate_host(host) for host in hosts]
     directory.mkdir(mode=0o700, parents=True, exist_ok=True)
-    signer = _authority(directory, cluster)
+    signer = _authority(directory, AUTHORITY, cluster)
+    tenant_signer = _authority(directory, TENANT_AUTHORITY, cluster)
     both = [ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH]
     local = ["localhost", "127.0.0.1", "::1"]
     made = [directory / f"{AUTHORITY}.pem"]
@@ -74,15 +81,17 @@ def make_certificates(
     made += _issue(directory, "router", signer, [router_name(cluster), *local, *hosts], both, days)
     client = [ExtendedKeyUsageOID.CLIENT_AUTH]
     made += _issue(directory, "client", signer, [f"client.{cluster}.holdfast"], client, days)
+    made.append(directory / f"{TENANT_AUTHORITY}.pem")
+    made += _issue(directory, "tenant", tenant_signer, [f"tenant.{cluster}.holdfast"], client, days)
     return made
 
 
-def _authority(directory: Path, cluster: str) -> _Signer:
-    certificate, key = directory / f"{AUTHORITY}.pem", directory / f"{AUTHORITY}-key.pem"
+def _authority(directory: Path, stem: str, cluster: str) -> _Signer:
+    certificate, key = directory / f"{stem}.pem", directory / f"{stem}-key.pem"
     if certificate.exists() or key.exists():
         return _read_authority(certificate, key)
     made = ec.generate_private_key(ec.SECP256R1())
-    name = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, f"Holdfast development authority {cluster}"[:64])])
+    name = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, f"Holdfast development {stem} {cluster}"[:64])])
     usage = x509.KeyUsage(
         digital_signature=True, key_cert_sign=True, crl_sign=True, content_commitment=False, key_encipherment=False,
         data_encipherment=False, key_agreement=False, encipher_only=False, decipher_only=False,

@@ -219,11 +219,16 @@ def test_certs_command_writes_certificates_and_reuses_ca(tmp_path: Path) -> None
     arguments = ["certs", "--formation", str(out / "formation.json"), "--out", str(made), "--host", "locks.example"]
     first = command(*arguments)
     assert first.returncode == 0, first.stderr
-    names = ["authority", "node-1", "router", "client"]
+    names = ["authority", "node-1", "router", "client", "tenant-authority", "tenant"]
     assert {path.name for path in made.glob("*.pem")} == {f"{n}.pem" for n in names} | {f"{n}-key.pem" for n in names}
     assert {path.stat().st_mode & 0o777 for path in made.glob("*-key.pem")} == {0o600}
     authority, node = (made / "authority.pem").read_bytes(), (made / "node-1.pem").read_bytes()
+    for name in ("tenant-authority", "tenant-authority-key", "tenant", "tenant-key"):
+        (made / f"{name}.pem").unlink()  # as release 0.4.0 left the directory
     assert command(*arguments).returncode == 0
+    tenant_authority = (made / "tenant-authority.pem").read_bytes()
+    assert command(*arguments).returncode == 0
+    assert (made / "tenant-authority.pem").read_bytes() == tenant_authority != authority
     assert (made / "authority.pem").read_bytes() == authority
     assert (made / "node-1.pem").read_bytes() != node
     (made / "authority-key.pem").write_text("damaged")
