@@ -18,9 +18,11 @@ from typing import Any, Final, TypeVar
 
 from ._client.reprs import client_repr
 from ._transport import confinement
+from ._transport.diagnosis import why_not_connected, why_not_greeted
 from ._transport.forgotten import warn_of_forgotten_client
 from ._transport.url import Address, key_of, parse_url, warn_of_unknown_variables
 from ._util.arguments import admin_timeout_s_of
+from ._util.throttling import when_admitted
 from .protocol import administration
 from .protocol.addresses import join_address
 from .protocol.admin_input import understood
@@ -100,6 +102,8 @@ class Admin:
 
     Besides the errors that a method lists, every request can raise ``Forbidden`` (the API key does not allow it),
     ``InvalidArgument``, ``Unavailable`` (the request had no effect) or ``OutcomeUnknown`` (it may have had an effect).
+    A tenant's request raises ``Throttled`` if it exceeds the rate limit for administration. Iterators instead wait for
+    the limit, up to the client's timeout for each page.
     """
 
     def __init__(self, address: Address, api_key: str, timeout_s: float, tls: ssl.SSLContext | None) -> None:
@@ -149,7 +153,7 @@ class Admin:
         """
         cursor = ""
         while True:
-            page = await self._request(administration.ListTenants(cursor, PAGE), administration.TenantPage)
+            page = await self._page(administration.ListTenants(cursor, PAGE), administration.TenantPage)
             for tenant in page.tenants:
                 yield tenant
             if not (cursor := page.cursor):
@@ -305,7 +309,7 @@ class Admin:
         """
         cursor = ""
         while True:
-            page = await self._request_newer(administration.ListUsage(tenant, cursor, PAGE), administration.UsageList)
+            page = await self._page(administration.ListUsage(tenant, cursor, PAGE), administration.UsageList)
             for each in page.tenants:
                 yield each
             if not (cursor := page.cursor):
@@ -342,7 +346,7 @@ class Admin:
         """
         cursor = ""
         while True:
-            page = await self._request(administration.ListLocks(tenant, prefix, cursor, PAGE), administration.LockList)
+            page = await self._page(administration.ListLocks(tenant, prefix, cursor, PAGE), administration.LockList)
             for lock in page.locks:
                 yield lock
             if not (cursor := page.cursor):
@@ -441,7 +445,7 @@ class Admin:
         """
         cursor = ""
         while True:
-            page = await self._request(administration.ListSessions(tenant, cursor, PAGE), administration.SessionList)
+            page = await self._page(administration.ListSessions(tenant, cursor, PAGE), administration.SessionList)
             for session in page.sessions:
                 yield session
             if not (cursor := page.cursor):
@@ -492,7 +496,7 @@ class Admin:
         cursor = 0
         while True:
             request = administration.ListAudit(cursor, PAGE, tenant, action, target, key, since_ms, until_ms)
-            page = await self._request(request, administration.AuditList)
+            page = await self._page(request, administration.AuditList)
             for record in page.records:
                 yield record
             if not (cursor := page.cursor):
@@ -530,7 +534,8 @@ class Admin:
             try:
                 await self._dial(host, port)
             except (OSError, TimeoutError, Unavailable) as error:
-                why = str(error) or "timed out; the router may be cut off from the meta group: see 'holdfast status'"
+                silent = "timed out; the router may be cut off from the meta group: see 'holdfast status'"
+                why = silent if isinstance(error, TimeoutError) else why_not_connected(error, self._tls)
                 trouble = Unavailable(f"{join_address(host, port)}: {why}")
             else:
                 return
@@ -593,10 +598,15 @@ class Admin:
         if connection is not self._connection:
             return
         if self._greeted is not None and not self._greeted.done():
-            self._greeted.set_exception(Unavailable(str(error or "the router closed the connection")))
+            why = why_not_greeted(str(error or "the router closed the connection"), self._tls)
+            self._greeted.set_exception(Unavailable(why))
         for waiting in self._waiting.values():
             if not waiting.done():
                 waiting.set_exception(OutcomeUnknown("the connection was lost: check whether the request took effect"))
+
+    async def _page(self, request: AdminRequest, kind: type[T]) -> T:
+        """Fetch one page of a listing, and wait if necessary: a long listing exceeds the tenant's rate by itself."""
+        return await when_admitted(lambda: self._request_newer(request, kind), self._timeout_s)
 
     async def _request_newer(self, request: AdminRequest, kind: type[T]) -> T:
         """Send a request that routers of earlier releases do not know, and raise ``Conflict`` if the router is one."""

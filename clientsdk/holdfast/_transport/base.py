@@ -13,6 +13,7 @@ from random import Random, SystemRandom
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from holdfast._transport import confinement
+from holdfast._transport.diagnosis import why_not_connected, why_not_greeted
 from holdfast._transport.exit_handlers import notice_end
 from holdfast._transport.url import Address
 from holdfast.core.call import Answer, Call
@@ -34,7 +35,7 @@ from holdfast.errors import (
 from holdfast.protocol.frames import Kind, Options, encode
 from holdfast.protocol.limits import PROTOCOL_VERSION
 from holdfast.protocol.messages import Hello, Msg, Role, Welcome, decode_refusal, decode_welcome
-from holdfast.protocol.tls import CA_VARIABLE, ClientTls, trust_of
+from holdfast.protocol.tls import ClientTls, trust_of
 
 if TYPE_CHECKING:
     from holdfast._transport.origins import Origin
@@ -54,8 +55,6 @@ FAREWELL_S: Final = 1.0
 FAREWELL_LOOK_S: Final = 0.001
 
 T = TypeVar("T")
-_OUTSIDE_VALIDITY: Final = (9, 10)
-"""OpenSSL's verification codes for a certificate that is not yet valid or has expired."""
 
 log = logging.getLogger("holdfast")
 
@@ -98,7 +97,7 @@ class Connector:
         self.throttle_log = ThrottleLog(clock_ms, self.log)
         self.core.on_throttled.append(self.throttle_log.note)
         # This text is reported if the caller's timeout expires during the first connection attempt.
-        self.core.trouble = "{}:{}: {}".format(*self._hosts[0], self._why(TimeoutError()))
+        self.core.trouble = "{}:{}: {}".format(*self._hosts[0], why_not_connected(TimeoutError(), self._tls))
         self._refusal: HoldfastError | None = None
         """The error with which the service rejected the API key, if it did."""
         self._listeners: list[Callable[[bool], object]] = []
@@ -294,7 +293,7 @@ class Connector:
             except (OSError, TimeoutError, HoldfastError, UnicodeError) as error:
                 if isinstance(error, Throttled):
                     pause_s = min(error.retry_after_ms / 1000, RETRY_REFUSED_S)
-                self.core.trouble = f"{host}:{port}: {self._why(error)}"
+                self.core.trouble = f"{host}:{port}: {why_not_connected(error, self._tls)}"
             failures += 1
             growing_s = min(RETRY_S * 2 ** min(failures, 10), RETRY_S_MAX)
             await self._rest(pause_s + growing_s * self.rng.random())
@@ -337,10 +336,7 @@ class Connector:
 
     def _not_greeted(self, why: str) -> Unavailable:
         """Return the error for a connection that closed before the router sent anything."""
-        if self._tls is None:
-            # A TLS router does this when a client connects without TLS, because it can neither read nor respond.
-            why += " without a response (if the router uses TLS, the URL must start with holdfasts://)"
-        return Unavailable(why)
+        return Unavailable(why_not_greeted(why, self._tls))
 
     def _disconnected(self, peer: str, why: str) -> None:
         if self.core.connected:
@@ -355,21 +351,3 @@ class Connector:
     def _tell_listeners(self, *, connected: bool) -> None:
         for callback in self._listeners:
             self.tell(callback, connected)
-
-    def _why(self, error: Exception) -> str:
-        """Describe a connection error, and point to TLS if that is the likely cause."""
-        if isinstance(error, ssl.SSLCertVerificationError):
-            fix = f"set {CA_VARIABLE} to the CA's certificate file, or pass an SSLContext that trusts it as tls="
-            if error.verify_code in _OUTSIDE_VALIDITY:
-                fix = "renew the certificate, or correct this machine's clock"
-            elif self._tls is not None and self._tls.trouble:
-                fix = self._tls.trouble
-            return f"TLS: the router's certificate cannot be verified: {error.verify_message} ({fix})"
-        tls = self._tls is not None
-        # A router without TLS may simply close the connection, even before its error message has been read.
-        hung_up = isinstance(error, ConnectionError) and not isinstance(error, ConnectionRefusedError)
-        if isinstance(error, ssl.SSLError) or (tls and hung_up):
-            reason = getattr(error, "reason", None) or getattr(error, "strerror", None)
-            what = reason or "the router closed the connection"
-            return f"TLS: {what} (if the router does not use TLS, the URL must start with holdfast://)"
-        return str(error) or f"timed out while connecting{' with TLS' if tls else ''}"

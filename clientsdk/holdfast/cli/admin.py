@@ -10,6 +10,7 @@ from typing import Annotated, TypeVar
 import typer
 
 import holdfast.admin
+from holdfast._util.throttling import when_admitted
 from holdfast.errors import Forbidden
 from holdfast.protocol.administration import HolderDetail, SessionDetail, WaiterDetail
 from holdfast.protocol.metadata import metadata_bytes
@@ -20,6 +21,8 @@ from .exits import Exit, Stop
 from .output import Json, day, note, print_json, print_rows, printable
 
 T = TypeVar("T")
+THROTTLED_S = 10.0
+"""The longest time that a command waits for the tenant's rate limit."""
 
 Tenant = Annotated[
     str, typer.Option("--tenant", metavar="ID", help="Tenant to act on. Defaults to the tenant of your API key.")
@@ -42,7 +45,7 @@ def ask(operation: Callable[[holdfast.admin.Admin], Awaitable[T]], *, as_tenant:
     async def call() -> T:
         async with holdfast.admin.connect(found.url, key) as admin:
             try:
-                return await operation(admin)
+                return await when_admitted(lambda: operation(admin), THROTTLED_S)
             except Forbidden as error:
                 if found.operator_key:
                     raise

@@ -14,7 +14,7 @@ from holdfast.protocol.redact import quoted
 from holdfast.protocol.tenants import DEFAULT_PLAN, PLANS, KeyRole, Quotas
 from holdfast.protocol.typed import cleaned, typed_integer
 
-from .admin import Named, ask, collect
+from .admin import Named, Tenant, ask, collect
 from .exits import Exit
 from .output import Json, day, note, print_json, print_rows
 
@@ -30,6 +30,7 @@ QuotaValues = Annotated[
     list[str] | None,
     typer.Option("--quota", metavar="NAME=N", help=f"Set a quota (repeatable): {', '.join(Quotas.__struct_fields__)}."),
 ]
+Shown = Annotated[str, typer.Argument(metavar="[TENANT]", help="Same as --tenant.", show_default=False)]
 KeyId = Annotated[
     str, typer.Argument(metavar="KEY_ID", help="Key id (the middle part of hf_ID_SECRET), or the whole key.")
 ]
@@ -71,8 +72,9 @@ def list_tenants(as_json: Json = False) -> int:
 
 
 @tenant.command(name="show")
-def show_tenant(name: Annotated[str, typer.Argument(metavar="[TENANT]")] = "", as_json: Json = False) -> int:
+def show_tenant(name: Shown = "", as_json: Json = False, option: Tenant = "") -> int:
     """Show a tenant, its quotas and its keys."""
+    name = _one_tenant(name, option)
     if as_json:
         print_json(ask(lambda admin: admin.tenant(name)))
     else:
@@ -145,11 +147,13 @@ def create_key(
 
 @key.command(name="list")
 def list_keys(
-    owner: Annotated[str, typer.Argument(metavar="[TENANT]")] = "",
+    owner: Shown = "",
     revoked: Annotated[bool, typer.Option("--revoked", help="Include the most recently used revoked keys.")] = False,
     as_json: Json = False,
+    option: Tenant = "",
 ) -> int:
     """List a tenant's keys, without secrets, with their request counts, time of last use and client addresses."""
+    owner = _one_tenant(owner, option)
     found, used = ask(lambda admin: _with_usage(admin, owner))
     keys = found.keys + [KeyInfo(each.key, "", "revoked", "", 0) for each in used.values() if revoked and each.revoked]
     if as_json:
@@ -157,6 +161,12 @@ def list_keys(
     else:
         _print_keys(keys, used)
     return Exit.OK
+
+
+def _one_tenant(argument: str, option: str) -> str:
+    if argument and option and argument != option:
+        raise typer.BadParameter(f"TENANT and --tenant must be the same, got {quoted(argument)} and {quoted(option)}")
+    return argument or option
 
 
 async def _with_usage(admin: Admin, owner: str) -> tuple[TenantInfo, dict[str, KeyUsage]]:

@@ -9,6 +9,7 @@ import time
 
 import msgspec
 
+from holdfast._transport.diagnosis import why_not_connected, why_not_greeted
 from holdfast._transport.url import Address
 from holdfast.protocol.errors import BadMessage, Unavailable
 from holdfast.protocol.frames import UNREADABLE, encode
@@ -16,7 +17,7 @@ from holdfast.protocol.limits import PROTOCOL_VERSION
 from holdfast.protocol.messages import Hello, Msg, Role, decode_refusal
 from holdfast.protocol.status import ClusterStatus, GroupStatus, NodeStatus, Percentiles, RouterStatus
 from holdfast.protocol.stream import Splitter, open_socket, pack
-from holdfast.protocol.tls import client_context
+from holdfast.protocol.tls import Trust, trust_of
 
 __all__ = ["ClusterStatus", "GroupStatus", "NodeStatus", "Percentiles", "RouterStatus", "fetch_status"]
 
@@ -44,28 +45,32 @@ def fetch_status(
     trouble: Unavailable | None = None
     for host, port in address.ways:
         try:
-            return _fetch(host, port, api_key, timeout_s, (tls or client_context()) if address.tls else None)
+            return _fetch(host, port, api_key, timeout_s, trust_of(tls) if address.tls else None)
         except Unavailable as error:
             trouble = error
     assert trouble is not None, "an address has at least one host"
     raise trouble
 
 
-def _fetch(host: str, port: int, api_key: str, timeout_s: float, tls: ssl.SSLContext | None) -> ClusterStatus:
+def _fetch(host: str, port: int, api_key: str, timeout_s: float, tls: Trust | None) -> ClusterStatus:
     """Fetch the status from one router. Raises the router's error, or :class:`Unavailable` on a timeout."""
     deadline = time.monotonic() + timeout_s
     try:
         with contextlib.ExitStack() as stack:
             stream: socket.socket = stack.enter_context(open_socket(host, port, timeout_s))
             if tls is not None and port:
-                stream = stack.enter_context(tls.wrap_socket(stream, server_hostname=host))
+                stream = stack.enter_context(tls.context.wrap_socket(stream, server_hostname=host))
             hello = encode(Hello(PROTOCOL_VERSION, Role.CLIENT, api_key))
-            stream.sendall(pack(Msg.HELLO, 0, 0, hello) + pack(Msg.STATUS, 0, 1, b""))
-            return _answer(stream, deadline)
+            try:
+                stream.sendall(pack(Msg.HELLO, 0, 0, hello) + pack(Msg.STATUS, 0, 1, b""))
+                return _answer(stream, deadline)
+            except (ConnectionError, ssl.SSLError) as error:
+                why = why_not_greeted(error.strerror or str(error), tls)
     except OSError as error:
-        raise Unavailable(f"no router responds at {host}:{port}: {error.strerror or error}") from None
+        why = why_not_connected(error, tls) if tls is not None else error.strerror or str(error)
     except UNREADABLE as error:
         raise BadMessage(f"the router at {host}:{port} sent an invalid status: {error}") from None
+    raise Unavailable(f"no router responds at {host}:{port}: {why}")
 
 
 def _answer(stream: socket.socket, deadline: float) -> ClusterStatus:

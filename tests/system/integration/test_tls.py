@@ -17,7 +17,10 @@ import pytest
 import trustme
 
 import holdfast
+import holdfast.admin
 from holdfast import Unavailable
+from holdfast._transport.url import parse_url
+from holdfast.cluster import fetch_status
 from tests.support.ports import free_ports
 
 from .running import Deployment
@@ -124,6 +127,24 @@ async def test_error_for_a_hostname_mismatch_names_the_host(service: Service) ->
 async def test_plaintext_client_of_a_tls_router_gets_a_hint_about_the_url_scheme(service: Service) -> None:
     told = await refused(f"holdfast://{service.with_tls}", service.key)
     assert "if the router uses TLS, the URL must start with holdfasts://" in told
+
+
+@pytest.mark.parametrize(
+    ("scheme", "router", "hint"),
+    [
+        ("holdfast", "with_tls", "must start with holdfasts://"),
+        ("holdfasts", "without", "must start with holdfast://"),
+        ("holdfasts", "with_tls", "set HOLDFAST_CA"),
+    ],
+)
+async def test_admin_client_and_status_give_the_same_hints_as_the_sdk(
+    service: Service, scheme: str, router: str, hint: str
+) -> None:
+    url = f"{scheme}://{getattr(service, router)}"
+    with pytest.raises(Unavailable, match=hint):
+        await holdfast.admin.connect(url, service.key)
+    with pytest.raises(Unavailable, match=hint):
+        fetch_status(parse_url(url), service.key, timeout_s=30)
 
 
 async def test_tls_client_of_a_plaintext_router_gets_a_hint_about_the_url_scheme(service: Service) -> None:
