@@ -76,8 +76,8 @@ test: .venv/installed  ## Run the fast tests, skipping those whose optional prog
 	$(PYTEST) -n 5 --dist worksteal -m 'not long'
 
 # The browser tests also need Debian's chromium and chromium-driver.
-browser: .venv/installed  ## Install axe-core, which the console's browser tests use to check accessibility
-	npm install --silent --no-save --prefix .venv axe-core@4.14.1
+browser: .venv/installed  ## Install axe-core and TypeScript, which optional tests use
+	npm install --silent --no-save --prefix .venv axe-core@4.14.1 typescript@7.1.2
 
 optional: browser .venv/fuzz-installed  ## Run only the fast tests that need an optional program (.ci/run lists the packages)
 	$(INSTALL) matplotlib
