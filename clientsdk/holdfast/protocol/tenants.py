@@ -38,7 +38,7 @@ class Quotas(Struct, array_like=True, frozen=True):
     burst: int
     """The operations that may be sent at once after an idle period."""
     in_flight: int
-    """The operations in flight to each group, over all routers. Each router admits an equal share."""
+    """The operations in flight to each group, over all routers."""
     held: int
     sessions: int
     waiters: int
