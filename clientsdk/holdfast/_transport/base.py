@@ -108,6 +108,9 @@ class Connector:
     trace: TraceContext | None = None
     """The trace context of a recipe's steps. It is None in the SDK, where ``reporter`` starts a span for each step."""
 
+    wait_reporter: object = None
+    """The client's part of deadlock detection (``holdfast._client.deadlocks``), if it has one."""
+
     releases_lazily = True
     """Whether ``release="lazy"`` has an effect. It must not if the client also acquires locks through the agent's own
     protocol, because such an acquire could overtake the release."""
@@ -329,6 +332,7 @@ class Connector:
         return decode_welcome(body) if kind == Msg.WELCOME else None
 
     def _connected(self, welcome: Welcome, peer: str) -> None:
+        self.core.finds_deadlocks = welcome.finds_deadlocks
         self.core.start(welcome.tenant, welcome.signing_key, welcome.role, welcome.prefix)
         self._refusal = None
         self.log(logging.INFO, "connected to %s", peer)
