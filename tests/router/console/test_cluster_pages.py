@@ -113,7 +113,7 @@ def test_operator_creates_tenant_and_edits_its_quotas(served: Served, browser: B
     assert (made["plan"], made["quotas"]["rate"], made["quotas"]["burst"]) == ("free", 33, 66)
 
     browser.until(lambda: browser.one('[aria-label="Edit quotas of shop-2"]').click() or True)
-    browser.one("dialog input[name=held]").send_keys(Keys.BACKSPACE, Keys.ENTER)
+    browser.one("dialog input[name=held]").send_keys(Keys.END, Keys.BACKSPACE, Keys.ENTER)
     browser.one("#news", "The quotas were saved")
     assert served.admin("tenant.show", tenant="shop-2")["quotas"] == made["quotas"] | {"held": 100}
 
