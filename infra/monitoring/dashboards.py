@@ -1,13 +1,16 @@
 """Generates the Grafana dashboards: ``python infra/monitoring/dashboards.py [DIRECTORY]``.
 
-Edit this script instead of the JSON files. The queries depend on the recording rules in ``rules.yaml``.
+Edit this script instead of the JSON files. The operator's dashboards depend on the recording rules in ``rules.yaml``.
+The dashboard for tenants is written to the folder ``tenant`` next to DIRECTORY, and needs no rules.
 """
 
 from __future__ import annotations
 
+import copy
 import json
 import re
 import sys
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -170,9 +173,16 @@ SERVICE_ROWS: list[Row] = [
         ),
         chart(
             "Throttled tenants",
-            "Operations rejected by a quota or because of overload. Normally empty.",
+            "Operations that were rejected, by reason. Normally empty.",
             "topk(10, tenant_reason:holdfast_refusals:rate2m > 0)",
             "{{tenant}}: {{reason}}",
+            "ops",
+        ),
+        chart(
+            "Timeouts",
+            "Acquires whose wait timed out, per second.",
+            "topk(10, tenant:holdfast_timeouts:rate2m)",
+            "{{tenant}}",
             "ops",
         ),
         bars(
@@ -260,22 +270,46 @@ def used(quota: str) -> str:
     return f'max by (tenant) (holdfast_tenant_used{{tenant=~"$tenant",quota="{quota}"}})'
 
 
-WAIT = latency("Wait", "Time from an acquire to its grant.", "holdfast_tenant_wait_seconds", "tenant", TENANT)
+WAIT = latency("Wait", "Time that acquires waited, granted or not.", "holdfast_tenant_wait_seconds", "tenant", TENANT)
 HOLD = latency("Hold", "Time for which locks are held.", "holdfast_tenant_hold_seconds", "tenant", TENANT)
 HANDOVER = latency(
     "Hand-over", "Time from a release to the next waiter's grant.", "holdfast_tenant_handover_seconds", "tenant", TENANT
 )
+NOT_GRANTED = lines(
+    "Acquires not granted",
+    "Acquires that found the lock held and ended without it. `busy` counts those that did not wait.",
+    {
+        "{{tenant}}: timeout": rate(f"holdfast_tenant_timeouts_total{TENANT}", "tenant"),
+        "{{tenant}}: {{reason}}": rate(f"holdfast_tenant_acquires_failed_total{TENANT}", "tenant, reason"),
+    },
+    "ops",
+)
+HOLDS_ENDED = chart(
+    "How holds end",
+    "A hold that expires keeps others waiting for its whole TTL.",
+    rate(f"holdfast_tenant_holds_ended_total{TENANT}", "reason"),
+    "{{reason}}",
+    "ops",
+)
 ESTIMATE = "Total for the selected time range, estimated from samples. Use `holdfast usage` for billing."
+TOTALS = [
+    stat("Locks held", "Locks that the tenant currently holds.", f"sum({used('held')})"),
+    stat("Waiters", "Acquires that are currently waiting.", f"sum({used('waiters')})"),
+    stat("Sessions", "A session counts once in each group that it uses.", f"sum({used('sessions')})"),
+    stat("Lock-hours", ESTIMATE, f"sum(increase(holdfast_tenant_lock_seconds_total{TENANT}[$__range])) / 3600"),
+    stat("Grants", ESTIMATE, f"round(sum(increase(holdfast_tenant_grants_total{TENANT}[$__range])))"),
+    stat("Writes", ESTIMATE, f"round(sum(increase(holdfast_tenant_writes_total{TENANT}[$__range])))"),
+]
+REQUEST = latency(
+    "Request",
+    "Time from a request's arrival at a router to its response. Any dots link to traces.",
+    "holdfast_tenant_request_seconds",
+    "tenant",
+    TENANT,
+)
 
 TENANT_ROWS: list[Row] = [
-    [
-        stat("Locks held", "Locks that the tenant currently holds.", f"sum({used('held')})"),
-        stat("Waiters", "Acquires that are currently waiting.", f"sum({used('waiters')})"),
-        stat("Sessions", "A session counts once in each group that it uses.", f"sum({used('sessions')})"),
-        stat("Lock-hours", ESTIMATE, f"sum(increase(holdfast_tenant_lock_seconds_total{TENANT}[$__range])) / 3600"),
-        stat("Grants", ESTIMATE, f"round(sum(increase(holdfast_tenant_grants_total{TENANT}[$__range])))"),
-        stat("Writes", ESTIMATE, f"round(sum(increase(holdfast_tenant_writes_total{TENANT}[$__range])))"),
-    ],
+    TOTALS,
     "Quotas",
     [
         bars(
@@ -295,21 +329,16 @@ TENANT_ROWS: list[Row] = [
         ),
         chart(
             "Refusals",
-            "Operations rejected by a quota or because of overload. Normally empty.",
+            "Operations that were rejected, by reason. Normally empty.",
             f"tenant_reason:holdfast_refusals:rate2m{TENANT} > 0",
             "{{tenant}}: {{reason}}",
             "ops",
         ),
+        NOT_GRANTED,
     ],
     "Latency",
     [
-        latency(
-            "Request",
-            "Time from a request's arrival at a router to its response. The dots link to traces.",
-            "holdfast_tenant_request_seconds",
-            "tenant",
-            TENANT,
-        ),
+        REQUEST,
         WAIT,
     ],
     [HOLD, HANDOVER],
@@ -324,6 +353,52 @@ TENANT_ROWS: list[Row] = [
         )
     ],
 ]
+
+OWN_ROWS: list[Row] = [
+    [
+        stat(
+            "Sources missing",
+            "If this is not 0, some figures are partial or absent, because a router, node or group did not respond.",
+            f"sum(max by (missing) (holdfast_tenant_metrics_partial{TENANT}))",
+            color=NONE_IS_GOOD,
+        ),
+        *TOTALS[:3],
+    ],
+    TOTALS[3:],
+    "Quotas",
+    [
+        bars(
+            "Quota used",
+            "Current usage as a percentage of the quota.",
+            f"max by (quota) (holdfast_tenant_used{TENANT} / (holdfast_tenant_quota{TENANT} > 0))",
+            "{{quota}}",
+            "percentunit",
+            FULLNESS,
+        ),
+        chart(
+            "Operations",
+            "Operations that all routers admitted or rejected.",
+            rate(f"holdfast_admission_operations_total{TENANT}", "outcome"),
+            "{{outcome}}",
+            "ops",
+        ),
+        lines(
+            "Refusals",
+            "Operations that were rejected, by reason. Normally 0.",
+            {
+                "{{reason}}": rate(f"holdfast_tenant_refusals_total{TENANT}", "reason"),
+                "{{quota}}": rate(f"holdfast_tenant_quota_refusals_total{TENANT}", "quota"),
+            },
+            "ops",
+        ),
+    ],
+    "Locks",
+    [NOT_GRANTED, HOLDS_ENDED],
+    "Latency",
+    [REQUEST, WAIT],
+    [HOLD, HANDOVER],
+]
+"""The dashboard for a Prometheus that has only a tenant's API key."""
 
 OF_GROUP = "group {{group}}"
 GROUP_ROWS: list[Row] = [
@@ -439,13 +514,8 @@ CONTENTION_ROWS: list[Row] = [
     ],
     [WAIT, HOLD, HANDOVER],
     [
-        chart(
-            "How holds end",
-            "A hold that expires keeps others waiting for its whole TTL.",
-            rate(f"holdfast_tenant_holds_ended_total{TENANT}", "reason"),
-            "{{reason}}",
-            "ops",
-        ),
+        HOLDS_ENDED,
+        NOT_GRANTED,
         chart(
             "Recalls from agents",
             "How often another machine requested a lock that an agent was holding, across all tenants.",
@@ -479,6 +549,17 @@ def variable(label: str, metric: str, *, several: bool = False) -> Json:
     return made | everything if several else made
 
 
+def counted_once(rows: list[Row]) -> list[Row]:
+    """Return rows that count a series once if several routers report it, as they do on a tenant's page."""
+    once = partial(re.sub, r"\b(?:rate|increase)\(.+?\]\)", r"max without (instance) (\g<0>)")
+    rows = copy.deepcopy(rows)
+    for row in rows:
+        for cell in () if isinstance(row, str) else row:
+            for target in cell["targets"]:
+                target["expr"] = once(target["expr"])
+    return rows
+
+
 def laid_out(rows: list[Row]) -> list[Json]:
     panels: list[Json] = []
     top = 0
@@ -495,7 +576,8 @@ def laid_out(rows: list[Row]) -> list[Json]:
     return panels
 
 
-def dashboard(name: str, rows: list[Row], *variables: Json) -> Json:
+def dashboard(name: str, rows: list[Row], *variables: Json, found_by: str = "holdfast_group_led") -> Json:
+    """Return a dashboard. ``found_by`` is a metric whose labels name the clusters."""
     source = {"type": "datasource", "name": "datasource", "label": "Data source", "query": "prometheus"}
     return {
         "uid": f"holdfast-{name}",
@@ -508,13 +590,22 @@ def dashboard(name: str, rows: list[Row], *variables: Json) -> Json:
         "links": [
             {"type": "dashboards", "title": "Holdfast", "tags": ["holdfast"], "keepTime": True, "includeVars": True}
         ],
-        "templating": {"list": [source, variable("namespace", "holdfast_group_led"), *variables]},
+        "templating": {"list": [source, variable("namespace", found_by), *variables]},
         "panels": laid_out(rows),
     }
 
 
+def write(file: Path, board: Json) -> None:
+    file.parent.mkdir(parents=True, exist_ok=True)
+    file.write_text(json.dumps(board, indent=2) + "\n")
+
+
 def main(directory: Path) -> None:
     tenants, groups = in_namespace("holdfast_tenant_quota"), in_namespace("holdfast_group_led")
+    own = dashboard(
+        "usage", counted_once(OWN_ROWS), variable("tenant", tenants, several=True), found_by="holdfast_tenant_quota"
+    )
+    write(directory.resolve().with_name("tenant") / "dashboard.json", own)
     for name, rows, variables in (
         ("service", SERVICE_ROWS, []),
         ("tenant", TENANT_ROWS, [variable("tenant", tenants, several=True)]),
@@ -522,7 +613,7 @@ def main(directory: Path) -> None:
         ("contention", CONTENTION_ROWS, [variable("tenant", tenants, several=True)]),
     ):
         # With a prefix, because Grafana's sidecar puts the dashboards of all products into one folder.
-        (directory / f"holdfast-{name}.json").write_text(json.dumps(dashboard(name, rows, *variables), indent=2) + "\n")
+        write(directory / f"holdfast-{name}.json", dashboard(name, rows, *variables))
 
 
 if __name__ == "__main__":

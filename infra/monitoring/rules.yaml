@@ -37,12 +37,16 @@ spec:
           expr: histogram_quantile(0.99, rate(holdfast_event_loop_late_seconds_bucket[2m]))
         - record: tenant_outcome:holdfast_admission_operations:rate2m
           expr: sum by (namespace, tenant, outcome) (rate(holdfast_admission_operations_total[2m]))
-        # Routers reject operations for rate, operations in flight and overload. Nodes enforce the quotas on totals.
+        # Nodes enforce the quotas on totals, and routers everything else. Routers of 0.4.0 report only admissions.
         - record: tenant_reason:holdfast_refusals:rate2m
           expr: |
             sum by (namespace, tenant, reason) (
-              label_join(tenant_outcome:holdfast_admission_operations:rate2m{outcome!="admitted"}, "reason", "", "outcome")
+              rate(holdfast_tenant_refusals_total[2m])
+              or on (namespace, instance, tenant, reason)
+              label_join(rate(holdfast_admission_operations_total{outcome!="admitted"}[2m]), "reason", "", "outcome")
               or label_join(rate(holdfast_tenant_quota_refusals_total[2m]), "reason", "", "quota"))
+        - record: tenant:holdfast_timeouts:rate2m
+          expr: sum by (namespace, tenant) (rate(holdfast_tenant_timeouts_total[2m]))
         - record: tenant_quota:holdfast_used:ratio
           expr: |
             (
@@ -200,6 +204,14 @@ spec:
           annotations:
             summary: Operations of tenant {{ $labels.tenant }} are being rejected ({{ $labels.reason }}).
             runbook: docs/operations/runbooks.md#holdfasttenantthrottled
+
+        - alert: HoldfastTenantTimeouts
+          expr: tenant:holdfast_timeouts:rate2m > 0
+          for: 3m
+          labels: {severity: warning}
+          annotations:
+            summary: Acquires of tenant {{ $labels.tenant }} keep timing out.
+            runbook: docs/operations/runbooks.md#holdfasttenanttimeouts
 
         - alert: HoldfastTenantNearQuota
           expr: tenant_quota:holdfast_used:ratio{quota!="rate"} > 0.9

@@ -67,9 +67,11 @@ async def test_router_reports_node_health_and_own_health(cluster: LocalCluster) 
     assert ("holdfast_clock_steps_total", frozenset()) in found
 
 
-async def test_tenant_cannot_read_metrics(http: httpx.AsyncClient, cluster: LocalCluster) -> None:
+async def test_tenant_reads_only_its_own_metrics(http: httpx.AsyncClient, cluster: LocalCluster) -> None:
     answer = await http.get("/metrics")
-    assert (answer.status_code, answer.json()["code"]) == (403, "forbidden")
+    series = [line for line in answer.raise_for_status().text.splitlines() if not line.startswith("#")]
+    assert series
+    assert all('tenant="default"' in line for line in series)
     async with httpx.AsyncClient(base_url=cluster.http_url) as nobody:
         assert (await nobody.get("/metrics")).status_code == 401
 

@@ -4,10 +4,13 @@ from __future__ import annotations
 
 import re
 import shlex
+import ssl
 from string import Template
 
 import pytest
 
+import holdfast.sync
+from holdfast import LockTimeout
 from tests.support.optional import needs
 
 from .load import KEPT
@@ -37,6 +40,21 @@ def test_alerts_fire_for_throttled_tenant_and_unreachable_redis(cluster: Watched
         cluster.fires("HoldfastRedisUnreachable")
         cluster.redis.start()
         quotas(rate=2000, burst=4000, held=1000)
+
+
+def test_alert_fires_while_acquires_time_out(cluster: WatchedCluster) -> None:
+    def time_out() -> bool:
+        with pytest.raises(LockTimeout):
+            client.lock("stuck", wait=0.2).acquire()
+        return not cluster.firing("HoldfastTenantTimeouts", tenant="default")
+
+    trusting = ssl.create_default_context(cafile=cluster.authority)
+    with (
+        cluster.expecting("HoldfastTenantTimeouts"),
+        holdfast.sync.connect(cluster.url, cluster.api_key, tls=trusting) as client,
+        client.lock("stuck"),
+    ):
+        eventually(time_out)
 
 
 def test_alert_fires_for_expiring_certificates(cluster: WatchedCluster) -> None:

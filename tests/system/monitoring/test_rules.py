@@ -76,6 +76,8 @@ CASES = [
     ("CertificateExpiring", 0, 0, {"holdfast_certificate_expiry_timestamp_seconds": gauge(31 * DAY_S, 30 * DAY_S)}),
     ("TenantThrottled", 180, 120, {'holdfast_admission_operations_total{outcome="rate"}': counter(0, 1)}),
     ("TenantThrottled", 180, 120, {'holdfast_tenant_quota_refusals_total{quota="held"}': counter(0, 1)}),
+    ("TenantThrottled", 180, 120, {'holdfast_tenant_refusals_total{reason="forbidden"}': counter(0, 1)}),
+    ("TenantTimeouts", 180, 120, {"holdfast_tenant_timeouts_total": counter(0, 1)}),
     ("TenantNearQuota", 180, 0, {"holdfast_tenant_used": gauge(90, 91), "holdfast_tenant_quota": gauge(100, 100)}),
 ]
 """For each alert: its name, the seconds from fault to firing and from fix to resolution, and the input series."""
@@ -118,8 +120,10 @@ def test_each_alert_has_runbook_and_fault_test() -> None:
 
 
 def test_committed_dashboards_match_generator_output(tmp_path: Path) -> None:
-    output_of(sys.executable, MONITORING / "dashboards.py", tmp_path)
-    written, kept = ({f.name: f.read_text() for f in each.iterdir()} for each in (tmp_path, MONITORING / "dashboards"))
+    output_of(sys.executable, MONITORING / "dashboards.py", tmp_path / "dashboards")
+    written, kept = (
+        {file.relative_to(each): file.read_text() for file in each.rglob("*.json")} for each in (tmp_path, MONITORING)
+    )
     assert written == kept, "run python infra/monitoring/dashboards.py"
 
 

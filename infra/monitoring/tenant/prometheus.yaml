@@ -1,0 +1,13 @@
+# A Prometheus configuration for one tenant. It needs only an API key of that tenant without a name prefix:
+#   holdfast key create prometheus --role read > holdfast-key
+# Import dashboard.json into Grafana to see the result.
+global: {scrape_interval: 15s}
+scrape_configs:
+  - job_name: holdfast-tenant
+    scheme: https
+    authorization: {credentials_file: holdfast-key}
+    # If the routers require a client certificate, add cert_file and key_file.
+    tls_config: {ca_file: authority.pem}
+    # Every router returns the figures of the whole cluster, so the load balancer's address is enough. If you list
+    # several routers, use "max without (instance)" in your own queries, as the dashboard does.
+    static_configs: [{targets: ["router.example:8421"]}]
