@@ -30,6 +30,7 @@ from .protocol.administration import (
     AddressUse,
     AdminCall,
     AdminRequest,
+    ClusterHealth,
     ClusterLevel,
     ContendedList,
     ContendedLock,
@@ -44,6 +45,7 @@ from .protocol.administration import (
     PastHoldDetail,
     Percentiles,
     QuotaUse,
+    ServerHealth,
     SessionDetail,
     TenantInfo,
     TenantMade,
@@ -67,6 +69,7 @@ __all__ = [
     "Connecting",
     "KeyRole",
     "AddressUse",
+    "ClusterHealth",
     "ClusterLevel",
     "ContendedList",
     "ContendedLock",
@@ -80,6 +83,7 @@ __all__ = [
     "PastHoldDetail",
     "Percentiles",
     "QuotaUse",
+    "ServerHealth",
     "SessionDetail",
     "TenantInfo",
     "TenantMade",
@@ -314,6 +318,17 @@ class Admin:
                 yield each
             if not (cursor := page.cursor):
                 return
+
+    async def status(self) -> ClusterHealth:
+        """Check the whole cluster, as ``holdfast status`` does, but without waiting to see whether a replica lags.
+
+        Returns:
+            The routers, the nodes and the problems that were found. A tenant's key does not see the routers.
+
+        Raises:
+            Unavailable: If no router responds.
+        """
+        return await self._request_newer(administration.ShowStatus(), ClusterHealth)
 
     async def key_usage(self, tenant: str = "") -> list[KeyUsage]:
         """Return how often, when and from which addresses API keys were used.

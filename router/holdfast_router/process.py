@@ -124,6 +124,7 @@ class Router:
             upgrade=lambda: Upgrade(self._node_connections, self._groups).run(),
             roles=self._groups.roles,
             handovers=lambda tenants: self._status.handovers(tenants),  # noqa: PLW0108 - created below
+            health=lambda tenant: self._status.health(tenant),  # noqa: PLW0108 - created below
             peers=self.peers,
         )
         self.administration = self._auditor.administration

@@ -7,10 +7,15 @@ from collections import Counter
 from collections.abc import Callable, Collection, Sequence
 from typing import Any, Final, NamedTuple
 
+import msgspec
+
+from holdfast.protocol.administration import ClusterHealth, ServerHealth
 from holdfast.protocol.frames import encode
 from holdfast.protocol.messages import Msg
 from holdfast.protocol.relay import RouterRecord, RouterState
+from holdfast.protocol.status import ClusterStatus as Report
 from holdfast.protocol.tenants import OPERATOR
+from holdfast.servers.health import find_troubles, find_warnings
 
 from .dispatch.nodes import NodeConnections
 from .peers import Peers, Query
@@ -65,6 +70,17 @@ class ClusterStatus:
             await asyncio.shield(self._gathered())
         return self._whole
 
+    async def health(self, tenant: int) -> ClusterHealth:
+        """Return the servers and the problems of the cluster, as far as the tenant may see them."""
+        whole = await self.whole()
+        cluster = msgspec.convert(whole if tenant == OPERATOR else for_tenants(whole), Report)
+        return ClusterHealth(
+            [ServerHealth(router.name, router.address, router.up) for router in cluster.routers],
+            [ServerHealth(str(node.node), node.address, node.up) for node in cluster.nodes],
+            [each.text for each in find_troubles(cluster)],
+            [each.text for each in find_warnings(cluster)],
+        )
+
     async def usage(self, tenants: Sequence[int], groups: Collection[int]) -> dict[int, GroupFigures]:
         """Return each tenant's usage and failures, summed over ``groups``.
 
@@ -83,19 +99,20 @@ class ClusterStatus:
             return {}
         return {tenant: _figures(tenant, [newest[group] for group in groups]) for tenant in tenants}
 
-    async def handovers(self, tenants: Sequence[int]) -> dict[int, list[list[int]]]:
+    async def handovers(self, tenants: Sequence[int]) -> tuple[dict[int, list[list[int]]], bool]:
         """Return the hand-over latency histograms that each replica recorded as a leader, by tenant.
 
-        Nodes that do not respond are omitted.
+        The second value says whether all nodes have responded.
         """
         nodes = self._node_connections.addresses
         asked = (self._node_connections.status(node, STATUS_TIMEOUT_S, tenants) for node in nodes)
         found: dict[int, list[list[int]]] = {tenant: [] for tenant in tenants}
-        for status in await asyncio.gather(*asked):
+        statuses = await asyncio.gather(*asked)
+        for status in statuses:
             for group in status["groups"] if status is not None else ():
                 for tenant, buckets in group.get("handovers", {}).items():
                     found[tenant].append(buckets)
-        return found
+        return found, None not in statuses
 
     @property
     def _is_fresh(self) -> bool:

@@ -10,7 +10,7 @@ from holdfast.protocol.administration import Percentiles
 
 from .admin import collect
 from .exits import Exit
-from .output import Json, duration, print_json, print_rows
+from .output import Json, duration, note, print_json, print_rows
 
 
 def usage(
@@ -24,6 +24,8 @@ def usage(
     The totals survive restarts and never decrease, so bill the difference between two readings.
     """
     found = collect(lambda admin: admin.usage(tenant))
+    if partial := list(dict.fromkeys(name for each in found for name in each.partial)):
+        note(f"warning: a router or node has not reported, so these figures may be too low: {', '.join(partial)}")
     if as_json:
         print_json(found)
         return Exit.OK

@@ -126,6 +126,10 @@ class ListSessions(Struct, frozen=True, tag="session.list", forbid_unknown_field
     ] = ""
 
 
+class ShowStatus(Struct, frozen=True, tag="cluster.status", forbid_unknown_fields=True):
+    """Check the routers, nodes and groups of the cluster. Returns :class:`ClusterHealth`."""
+
+
 class UpgradeCluster(Struct, frozen=True, tag="cluster.upgrade", forbid_unknown_fields=True):
     """Raise the cluster to the newest level that all its servers support. Returns :class:`ClusterLevel`.
 
@@ -242,6 +246,7 @@ AdminRequest = (
     | BreakLock
     | ListSessions
     | EndSession
+    | ShowStatus
     | UpgradeCluster
     | ListAudit
     | ListUsage
@@ -258,6 +263,7 @@ LOOKS = (
     ListLocks,
     ShowLock,
     ListSessions,
+    ShowStatus,
     ListAudit,
     ListUsage,
     ListKeyUsage,
@@ -580,6 +586,30 @@ class AuditList(Struct, frozen=True):
     """The cursor for the next page, or 0 on the last page. Earlier pages may be short or even empty."""
 
 
+class ServerHealth(Struct, frozen=True):
+    """The state of a router or node."""
+
+    name: str
+    """A router's host and port, or a node's number."""
+    address: str
+    """The address on which the server listens. It is empty if it is unknown, and for a tenant's key."""
+    up: bool
+    """Whether the server is running and responds."""
+
+
+class ClusterHealth(Struct, frozen=True):
+    """The state of the whole cluster."""
+
+    routers: list[ServerHealth]
+    """All routers, including those that have failed within five minutes. The list is empty for a tenant's key."""
+    nodes: list[ServerHealth]
+    """All nodes."""
+    troubles: list[str]
+    """The problems that need action, such as a server that is down or a group without a leader."""
+    warnings: list[str]
+    """The lesser problems, such as a slow disk or a router whose figures are missing."""
+
+
 class ClusterLevel(Struct, frozen=True):
     """The result of a cluster upgrade."""
 
@@ -645,6 +675,9 @@ class TenantUsage(Struct, frozen=True):
     failed: dict[str, int] = {}
     """The number of other acquires that found their lock held and were not granted, keyed by ``busy`` (it did not
     wait), ``cancelled``, ``refused`` (by a quota when its turn came) or ``lease_ended``."""
+    partial: list[str] = []
+    """The figures that may be too low: ``reads``, ``rate`` and ``refusals`` if a router has failed or has not reported,
+    and ``handover`` if a node has not responded."""
 
 
 class UsageList(Struct, frozen=True):
@@ -700,6 +733,7 @@ AdminResult = (
     | LockList
     | SessionList
     | AuditList
+    | ClusterHealth
     | ClusterLevel
     | UsageList
     | KeyUsageList

@@ -438,7 +438,7 @@ class ListUsageResponse(_message.Message):
     def __init__(self, tenants: _Optional[_Iterable[_Union[TenantUsage, _Mapping]]] = ..., next_page_token: _Optional[str] = ...) -> None: ...
 
 class TenantUsage(_message.Message):
-    __slots__ = ("tenant", "number", "lock_ms", "grants", "writes", "reads", "quotas", "refusals", "ended", "wait", "hold", "handover", "timeouts", "failed")
+    __slots__ = ("tenant", "number", "lock_ms", "grants", "writes", "reads", "quotas", "refusals", "ended", "wait", "hold", "handover", "timeouts", "failed", "partial")
     TENANT_FIELD_NUMBER: _ClassVar[int]
     NUMBER_FIELD_NUMBER: _ClassVar[int]
     LOCK_MS_FIELD_NUMBER: _ClassVar[int]
@@ -453,6 +453,7 @@ class TenantUsage(_message.Message):
     HANDOVER_FIELD_NUMBER: _ClassVar[int]
     TIMEOUTS_FIELD_NUMBER: _ClassVar[int]
     FAILED_FIELD_NUMBER: _ClassVar[int]
+    PARTIAL_FIELD_NUMBER: _ClassVar[int]
     tenant: str
     number: int
     lock_ms: int
@@ -467,7 +468,8 @@ class TenantUsage(_message.Message):
     handover: Percentiles
     timeouts: int
     failed: _containers.RepeatedCompositeFieldContainer[NamedCount]
-    def __init__(self, tenant: _Optional[str] = ..., number: _Optional[int] = ..., lock_ms: _Optional[int] = ..., grants: _Optional[int] = ..., writes: _Optional[int] = ..., reads: _Optional[int] = ..., quotas: _Optional[_Iterable[_Union[QuotaUse, _Mapping]]] = ..., refusals: _Optional[_Iterable[_Union[NamedCount, _Mapping]]] = ..., ended: _Optional[_Iterable[_Union[NamedCount, _Mapping]]] = ..., wait: _Optional[_Union[Percentiles, _Mapping]] = ..., hold: _Optional[_Union[Percentiles, _Mapping]] = ..., handover: _Optional[_Union[Percentiles, _Mapping]] = ..., timeouts: _Optional[int] = ..., failed: _Optional[_Iterable[_Union[NamedCount, _Mapping]]] = ...) -> None: ...
+    partial: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, tenant: _Optional[str] = ..., number: _Optional[int] = ..., lock_ms: _Optional[int] = ..., grants: _Optional[int] = ..., writes: _Optional[int] = ..., reads: _Optional[int] = ..., quotas: _Optional[_Iterable[_Union[QuotaUse, _Mapping]]] = ..., refusals: _Optional[_Iterable[_Union[NamedCount, _Mapping]]] = ..., ended: _Optional[_Iterable[_Union[NamedCount, _Mapping]]] = ..., wait: _Optional[_Union[Percentiles, _Mapping]] = ..., hold: _Optional[_Union[Percentiles, _Mapping]] = ..., handover: _Optional[_Union[Percentiles, _Mapping]] = ..., timeouts: _Optional[int] = ..., failed: _Optional[_Iterable[_Union[NamedCount, _Mapping]]] = ..., partial: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class QuotaUse(_message.Message):
     __slots__ = ("name", "used", "limit")
@@ -644,3 +646,29 @@ class UnmarkLockRequest(_message.Message):
 class UnmarkLockResponse(_message.Message):
     __slots__ = ()
     def __init__(self) -> None: ...
+
+class GetClusterStatusRequest(_message.Message):
+    __slots__ = ()
+    def __init__(self) -> None: ...
+
+class GetClusterStatusResponse(_message.Message):
+    __slots__ = ("routers", "nodes", "troubles", "warnings")
+    ROUTERS_FIELD_NUMBER: _ClassVar[int]
+    NODES_FIELD_NUMBER: _ClassVar[int]
+    TROUBLES_FIELD_NUMBER: _ClassVar[int]
+    WARNINGS_FIELD_NUMBER: _ClassVar[int]
+    routers: _containers.RepeatedCompositeFieldContainer[ServerHealth]
+    nodes: _containers.RepeatedCompositeFieldContainer[ServerHealth]
+    troubles: _containers.RepeatedScalarFieldContainer[str]
+    warnings: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, routers: _Optional[_Iterable[_Union[ServerHealth, _Mapping]]] = ..., nodes: _Optional[_Iterable[_Union[ServerHealth, _Mapping]]] = ..., troubles: _Optional[_Iterable[str]] = ..., warnings: _Optional[_Iterable[str]] = ...) -> None: ...
+
+class ServerHealth(_message.Message):
+    __slots__ = ("name", "address", "up")
+    NAME_FIELD_NUMBER: _ClassVar[int]
+    ADDRESS_FIELD_NUMBER: _ClassVar[int]
+    UP_FIELD_NUMBER: _ClassVar[int]
+    name: str
+    address: str
+    up: bool
+    def __init__(self, name: _Optional[str] = ..., address: _Optional[str] = ..., up: _Optional[bool] = ...) -> None: ...

@@ -117,6 +117,11 @@ class AdminServiceStub:
                 request_serializer=holdfast_dot_v1_dot_admin__pb2.ListAuditRecordsRequest.SerializeToString,
                 response_deserializer=holdfast_dot_v1_dot_admin__pb2.ListAuditRecordsResponse.FromString,
                 _registered_method=True)
+        self.GetClusterStatus = channel.unary_unary(
+                '/holdfast.v1.AdminService/GetClusterStatus',
+                request_serializer=holdfast_dot_v1_dot_admin__pb2.GetClusterStatusRequest.SerializeToString,
+                response_deserializer=holdfast_dot_v1_dot_admin__pb2.GetClusterStatusResponse.FromString,
+                _registered_method=True)
         self.ListUsage = channel.unary_unary(
                 '/holdfast.v1.AdminService/ListUsage',
                 request_serializer=holdfast_dot_v1_dot_admin__pb2.ListUsageRequest.SerializeToString,
@@ -270,6 +275,13 @@ class AdminServiceServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def GetClusterStatus(self, request, context):
+        """Returns the routers, the nodes and the problems of the whole cluster. A tenant's key does not see the routers.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def ListUsage(self, request, context):
         """Lists the usage of tenants, ordered by id. Fails with UNAVAILABLE if a shard group does not respond. In a cluster
         below level 4, this method and the following ones fail with FAILED_PRECONDITION and reason CONFLICT.
@@ -388,6 +400,11 @@ def add_AdminServiceServicer_to_server(servicer, server):
                     servicer.ListAuditRecords,
                     request_deserializer=holdfast_dot_v1_dot_admin__pb2.ListAuditRecordsRequest.FromString,
                     response_serializer=holdfast_dot_v1_dot_admin__pb2.ListAuditRecordsResponse.SerializeToString,
+            ),
+            'GetClusterStatus': grpc.unary_unary_rpc_method_handler(
+                    servicer.GetClusterStatus,
+                    request_deserializer=holdfast_dot_v1_dot_admin__pb2.GetClusterStatusRequest.FromString,
+                    response_serializer=holdfast_dot_v1_dot_admin__pb2.GetClusterStatusResponse.SerializeToString,
             ),
             'ListUsage': grpc.unary_unary_rpc_method_handler(
                     servicer.ListUsage,
@@ -850,6 +867,33 @@ class AdminService:
             '/holdfast.v1.AdminService/ListAuditRecords',
             holdfast_dot_v1_dot_admin__pb2.ListAuditRecordsRequest.SerializeToString,
             holdfast_dot_v1_dot_admin__pb2.ListAuditRecordsResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def GetClusterStatus(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/holdfast.v1.AdminService/GetClusterStatus',
+            holdfast_dot_v1_dot_admin__pb2.GetClusterStatusRequest.SerializeToString,
+            holdfast_dot_v1_dot_admin__pb2.GetClusterStatusResponse.FromString,
             options,
             channel_credentials,
             insecure,

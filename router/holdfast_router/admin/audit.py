@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Coroutine
 from typing import Any, Final, Protocol
 
-from holdfast.protocol.administration import LOOKS, ClusterLevel, decode_call
+from holdfast.protocol.administration import LOOKS, ClusterHealth, ClusterLevel, decode_call
 from holdfast.protocol.changes import Note
 from holdfast.protocol.errors import Code, HoldfastError, InvalidArgument, Throttled, Unavailable
 from holdfast.protocol.frames import UNREADABLE, Kind, OperationBatch, Status, decode_answers, encode
@@ -64,6 +64,7 @@ class Auditor:
         upgrade: Raises the cluster to the newest level.
         roles: Returns the current leader of each group.
         handovers: Fetches the tenants' hand-over latency histograms from the nodes.
+        health: Returns the state of the cluster as the given tenant may see it.
         peers: The other routers.
     """
 
@@ -77,6 +78,7 @@ class Auditor:
         upgrade: Callable[[], Awaitable[ClusterLevel]],
         roles: Callable[[], list[GroupRole]],
         handovers: Handovers,
+        health: Callable[[int], Awaitable[ClusterHealth]],
         peers: Peers,
     ) -> None:
         self._directory = directory
@@ -89,7 +91,7 @@ class Auditor:
         self._reporter = KeyReporter(self._internal, directory, draw(8).hex(), roles)
         self.usage = UsageAdmin(self._internal, self._reporter, self._groups, roles, handovers, peers)
         self.administration = Administration(
-            directory, self._metadata, lock_admin, self.admin_limiter, upgrade, self.usage
+            directory, self._metadata, lock_admin, self.admin_limiter, upgrade, self.usage, health
         )
         self._tasks: set[asyncio.Task[None]] = set()
 

@@ -63,6 +63,7 @@ class Administration:
         admin_limiter: AdminLimiter,
         upgrade: Callable[[], Awaitable[asked.ClusterLevel]],
         usage_admin: UsageAdmin,
+        health: Callable[[int], Awaitable[asked.ClusterHealth]],
     ) -> None:
         self._directory = directory
         self._admin_limiter = admin_limiter
@@ -70,6 +71,7 @@ class Administration:
         self._lock_admin = lock_admin
         self._upgrade = upgrade
         self._usage_admin = usage_admin
+        self._health = health
         self.meters = directory.meters
         self._in_flight = 0
         self._handlers: dict[type, Callable[[Any, _Call], Awaitable[AdminResult]]] = {
@@ -88,6 +90,7 @@ class Administration:
             asked.BreakLock: self._break,
             asked.ListSessions: self._sessions,
             asked.EndSession: self._end,
+            asked.ShowStatus: lambda _, call: self._health(call.principal.tenant),
             asked.UpgradeCluster: self._upgrade_cluster,
             asked.ListAudit: self._audit,
             asked.ListUsage: self._usage,
@@ -116,7 +119,8 @@ class Administration:
         if len(number) not in (0, CHANGE_ID_BYTES):
             raise InvalidArgument(f"request id must be {CHANGE_ID_BYTES} bytes, got {len(number)}")
         request = understood(request)
-        self._directory.check_fresh()
+        if not isinstance(request, asked.ShowStatus):  # The status is needed most while the meta group is down.
+            self._directory.check_fresh()
         self._in_flight += 1
         try:
             return await self._handlers[type(request)](request, _Call(principal, address, number))

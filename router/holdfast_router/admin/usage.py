@@ -38,8 +38,9 @@ from ..peers import Gathered, Peers, Query
 
 TOTALS_BOUNDS_MS: Final = [float(2**n) for n in range(DURATION_BUCKETS - 1)]
 _HANDOVER_BOUNDS_MS: Final = [1000 * bound for bound in BOUNDS_S]
+_FROM_ROUTERS: Final = ("reads", "rate", "refusals")
 
-Handovers = Callable[[Sequence[int]], Awaitable[dict[int, list[list[int]]]]]
+Handovers = Callable[[Sequence[int]], Awaitable[tuple[dict[int, list[list[int]]], bool]]]
 T = TypeVar("T")
 
 _REPORT: Final = Query("report usage", list[int], bool)
@@ -60,7 +61,7 @@ class UsageAdmin:
     """Executes administrative requests for usage statistics.
 
     ``groups`` returns the numbers of the lock groups. ``handovers(tenants)`` fetches the tenants' hand-over latency
-    histograms from the nodes.
+    histograms from the nodes, and says whether all nodes have responded.
     """
 
     def __init__(
@@ -102,13 +103,14 @@ class UsageAdmin:
         if not tenants:
             return []
         numbers = [tenant.number for tenant in tenants]
-        (reported, _), groups, handovers = await asyncio.gather(
+        (reported, routers), groups, (handovers, has_all_nodes) = await asyncio.gather(
             self._read_reported(numbers),
             asyncio.gather(*(self._read(group, numbers, GroupUsage) for group in self._groups())),
             self._handovers(numbers),
         )
+        partial = [*(() if _have_reported(routers) else _FROM_ROUTERS), *(() if has_all_nodes else ("handover",))]
         return [
-            _tenant_usage(tenant, reported[at], [group[at] for group in groups], handovers[tenant.number])
+            _tenant_usage(tenant, reported[at], [group[at] for group in groups], handovers[tenant.number], partial)
             for at, tenant in enumerate(tenants)
         ]
 
@@ -136,7 +138,7 @@ class UsageAdmin:
         if of_meta is None:
             return None, whole, False
         (reported,), routers = of_meta
-        return reported, whole, not routers.missing and all(routers.responses.values())
+        return reported, whole, _have_reported(routers)
 
     async def _read_reported(self, tenants: list[int], lease: int = 0) -> tuple[list[Reported], Gathered[bool]]:
         """Make all routers report, so that callers see their latest requests, and then read the sum of all reports."""
@@ -151,6 +153,10 @@ class UsageAdmin:
             return [msgspec.convert(answers.details.get(at), kind) for at in range(len(tenants))]
         except (HoldfastError, msgspec.ValidationError) as error:
             raise Unavailable(_incomplete(group, error)) from None
+
+
+def _have_reported(routers: Gathered[bool]) -> bool:
+    return not routers.missing and all(routers.responses.values())
 
 
 def _incomplete(group: int, why: object) -> str:
@@ -198,7 +204,7 @@ def group_sums(groups: list[GroupUsage]) -> GroupSums:
 
 
 def _tenant_usage(
-    tenant: Tenant, reported: Reported, groups: list[GroupUsage], handovers: list[list[int]]
+    tenant: Tenant, reported: Reported, groups: list[GroupUsage], handovers: list[list[int]], partial: list[str]
 ) -> TenantUsage:
     sums = group_sums(groups)
     totals = sums.totals
@@ -217,6 +223,7 @@ def _tenant_usage(
         wait=_percentiles(totals.waits, TOTALS_BOUNDS_MS),
         hold=_percentiles(totals.holds, TOTALS_BOUNDS_MS),
         handover=_percentiles(column_sums(handovers), _HANDOVER_BOUNDS_MS),
+        partial=partial,
         timeouts=sums.timeouts,
         failed=sums.failed,
     )

@@ -41,6 +41,7 @@ class AdminService:
             "ListTenantSessions": self.list_sessions,
             "EndTenantSession": self.end_session,
             "ListAuditRecords": self.list_audit_records,
+            "GetClusterStatus": self.get_status,
             "ListUsage": self.list_usage,
             "ListKeyUsage": self.list_key_usage,
             "GetLockHistory": self.get_history,
@@ -142,7 +143,10 @@ class AdminService:
         await self._change(caller, message.request_id, end)
         return pb.EndTenantSessionResponse()
 
-    # Usage and the audit log.
+    # Status, usage and the audit log.
+
+    async def get_status(self, caller: Caller, message: pb.GetClusterStatusRequest) -> pb.GetClusterStatusResponse:
+        return pb.GetClusterStatusResponse(**msgspec.to_builtins(await self._ask(caller, asked.ShowStatus())))
 
     async def list_usage(self, caller: Caller, message: pb.ListUsageRequest) -> pb.ListUsageResponse:
         page = await self._ask(caller, translation.list_usage(message))

@@ -246,6 +246,7 @@ def usage_of(usage: asked.TenantUsage) -> pb.TenantUsage:
         hold=_percentiles_of(usage.hold),
         handover=_percentiles_of(usage.handover),
         timeouts=usage.timeouts,
+        partial=usage.partial,
         failed=[pb.NamedCount(name=name, count=count) for name, count in usage.failed.items()],
     )
 

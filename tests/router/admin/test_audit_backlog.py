@@ -40,6 +40,7 @@ class Router:
             roles=list,
             peers=Peers("router"),
             handovers=cast(Any, None),
+            health=cast(Any, None),
         )
         self._caller = ClientConnection(Connection(lambda c, k, g, r, body: None, lambda c, e: None))
         self._caller.principal = Principal(1, "key", KeyRole.ADMIN)

@@ -1,16 +1,23 @@
 """Tests with three real routers and no Redis: a tenant's rate, and the status and usage of the whole cluster."""
 
+import asyncio
 import json
 import os
 import subprocess
 import time
+import urllib.request
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 
+import grpc
+import msgspec
 import pytest
 
+import holdfast.admin
 import holdfast.sync
 from holdfast.cluster import LocalCluster, Shape
+from holdfast.v1 import admin_pb2 as pb
+from holdfast.v1 import admin_pb2_grpc
 from tests.support.polling import wait_until
 from tests.system.integration.running import HOLDFAST
 
@@ -23,11 +30,12 @@ RATE, BURST = 60, 30
 def another_router(cluster, **environment):
     command = [HOLDFAST, "router", "--formation", str(cluster.formation), "--listen", "127.0.0.1:0"]
     with subprocess.Popen(
-        [*command, "--http", "", "--grpc", ""], stdout=subprocess.PIPE, stderr=subprocess.DEVNULL,
+        [*command, "--http", "127.0.0.1:0", "--grpc", "127.0.0.1:0"], stdout=subprocess.PIPE, stderr=subprocess.DEVNULL,
         env=os.environ | environment,
     ) as process:  # fmt: skip
         try:
-            yield process, json.loads(process.stdout.readline())["address"]
+            process.ports = json.loads(process.stdout.readline())
+            yield process, process.ports["address"]
         finally:
             process.terminate()
 
@@ -53,6 +61,24 @@ def rate_at(urls, key, seconds):
         return sum(pool.map(read, urls)) / (time.monotonic() - began)
 
 
+def health_on_each_interface(ports, key):
+    """Return the routers that are up, and the troubles, from ``holdfast.admin``, HTTP and gRPC."""
+
+    async def from_admin():
+        async with holdfast.admin.connect(f"holdfast://{ports['address']}", key) as admin:
+            return await admin.status()
+
+    headers = {"authorization": f"Bearer {key}", "content-type": "application/json"}
+    request = urllib.request.Request(f"http://{ports['http']}/v1/admin", b'{"type": "cluster.status"}', headers)
+    with urllib.request.urlopen(request) as response, grpc.insecure_channel(ports["grpc"]) as channel:
+        over_http = msgspec.convert(json.load(response)["result"], holdfast.admin.ClusterHealth)
+        metadata = [("authorization", headers["authorization"])]
+        stub = admin_pb2_grpc.AdminServiceStub(channel)
+        over_grpc = stub.GetClusterStatus(pb.GetClusterStatusRequest(), metadata=metadata)
+    found = asyncio.run(from_admin()), over_http, over_grpc
+    return [(sorted(router.up for router in each.routers), list(each.troubles)) for each in found]
+
+
 @pytest.fixture
 def cluster():
     with LocalCluster(shape=Shape(1, 1, 1)) as cluster:
@@ -71,12 +97,14 @@ def test_tenant_gets_its_rate_at_one_router_and_no_more_at_three(cluster, tmp_pa
 
 
 def test_status_and_usage_show_all_routers_and_a_dead_one(cluster):
-    with another_router(cluster) as (_, second), another_router(cluster) as (doomed, third):
+    with another_router(cluster) as (asked, second), another_router(cluster) as (doomed, third):
         wait_until(lambda: sum(each.reported for each in cluster.status().routers) == 3, "three routers")
         elsewhere = {"HOLDFAST_URL": f"holdfast://{second}"}
         healthy = run(cluster, "status", **elsewhere)
         assert healthy.returncode == 0
         assert f"{third} (pid {doomed.pid})" in healthy.stdout.splitlines()[0]
+
+        assert json.loads(run(cluster, "usage", "--json", **elsewhere).stdout)[0]["partial"] == []
 
         doomed.kill()
         wait_until(lambda: not all(each.up for each in cluster.status().routers), "a dead router")
@@ -89,3 +117,12 @@ def test_status_and_usage_show_all_routers_and_a_dead_one(cluster):
         as_tenant = run(cluster, "status", "--json", HOLDFAST_OPERATOR_KEY="", **elsewhere)
         assert (as_tenant.returncode, json.loads(as_tenant.stdout)["routers"]) == (0, [])
         assert dead["name"] not in as_tenant.stdout
+
+        assert health_on_each_interface(asked.ports, cluster.operator_key) == 3 * [
+            ([False, True, True], shown["troubles"])
+        ]
+        assert health_on_each_interface(asked.ports, cluster.api_key) == 3 * [([], [])]
+
+        usage = run(cluster, "usage", "--json", HOLDFAST_OPERATOR_KEY="", **elsewhere)
+        assert json.loads(usage.stdout)[0]["partial"] == ["reads", "rate", "refusals"]
+        assert "may be too low: reads, rate, refusals" in usage.stderr
