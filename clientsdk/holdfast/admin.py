@@ -54,6 +54,7 @@ from .protocol.administration import (
     decode_result,
 )
 from .protocol.changes import CHANGE_ID_BYTES, DeleteTenant, ResumeTenant, RevokeKey, SuspendTenant
+from .protocol.deadlocks import DeadlockInfo, DeadlockWaiter
 from .protocol.errors import BadMessage, Conflict, HoldfastError, InvalidArgument, OutcomeUnknown, Unavailable
 from .protocol.frames import UNREADABLE, encode
 from .protocol.limits import PROTOCOL_VERSION
@@ -73,6 +74,8 @@ __all__ = [
     "ClusterLevel",
     "ContendedList",
     "ContendedLock",
+    "DeadlockInfo",
+    "DeadlockWaiter",
     "HolderDetail",
     "KeyInfo",
     "KeyMade",
@@ -413,6 +416,20 @@ class Admin:
             Conflict: If the cluster has not been upgraded to level 4.
         """
         return await self._request_newer(administration.ListContended(tenant, prefix, limit), ContendedList)
+
+    async def deadlocks(self, tenant: str = "") -> list[DeadlockInfo]:
+        """Return the current deadlocks and those of the last hour.
+
+        Args:
+            tenant: The id of the tenant. The default is the tenant of the API key.
+
+        Returns:
+            Up to 100 deadlocks: the current ones first, and otherwise the newest first.
+
+        Raises:
+            NotFound: If the tenant does not exist.
+        """
+        return (await self._request_newer(administration.ListDeadlocks(tenant), administration.DeadlockList)).deadlocks
 
     async def unmark(self, name: str, tenant: str = "", *, reason: str = "") -> None:
         """Remove the gate, window and offer marks of a name.
