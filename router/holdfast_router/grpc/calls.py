@@ -22,6 +22,7 @@ from holdfast.protocol.limits import BUSY_RETRY_MS
 from holdfast.servers.connections import AddressLimit
 from holdfast.v1.admin_pb2 import BreakTenantLockRequest
 from holdfast.v1.locks_pb2 import AcquireRequest, BatchRequest, ForceReleaseRequest
+from holdfast.v1.recipes_pb2 import CampaignRequest, ClaimRequest, OnceRequest
 
 from ..meta.directory import Directory, Gone
 from ..operations import Caller, Operations
@@ -31,9 +32,9 @@ from ..traces.recent import Trace
 from ..traces.tracer import Tracer, log_answer, log_fields
 from .statuses import CODE, DETAILS, REQUEST_ID, code_of, details_of, message_of, status_of
 
-LOOKS: Final = ("Get", "List", "Check", "Watch")
+LOOKS: Final = ("Get", "List", "Check", "Watch", "Observe")
 """The name prefixes of read-only RPCs."""
-PRIORITY_RPCS: Final = ("Release", "Renew", "KeepAlive", "End")
+PRIORITY_RPCS: Final = ("Release", "Renew", "KeepAlive", "End", "Done")
 """The RPCs that holders need in order to keep or release their locks."""
 TAKING_RPCS: Final = ("Acquire", "ForceRelease", "Batch", "BreakTenantLock")
 """The RPCs that can take a lock away from its holder."""
@@ -321,9 +322,13 @@ def is_taken_back(method: MethodDescriptor, message: Any) -> bool:
     """Return whether cancelling this call certainly leaves no effect.
 
     Cancelling a call that steals a lock can leave an effect: the previous holder may lose the lock even if the caller
-    never gets it.
+    never gets it. A job without ``retry`` may have used up its window.
     """
-    return method.name.startswith(LOOKS) or (isinstance(message, AcquireRequest) and not message.steal)
+    if isinstance(message, AcquireRequest):
+        return not message.steal
+    if isinstance(message, OnceRequest):
+        return message.retry
+    return method.name.startswith(LOOKS) or isinstance(message, ClaimRequest | CampaignRequest)
 
 
 def _may_have_robbed(method: MethodDescriptor, message: Any) -> bool:

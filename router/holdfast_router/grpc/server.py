@@ -20,6 +20,7 @@ from ..traces.tracer import Tracer
 from .admin import AdminService
 from .calls import STRANGERS_MAX, Calls
 from .locks import LockService
+from .recipes import RecipeService
 from .sessions import SessionService
 from .standard import STANDARD_MAX, StandardServices
 
@@ -89,7 +90,12 @@ class GrpcServer:
             CallLimit(CALLS_MAX, operations.count_overloaded),
             tracer,
         )
-        services = (LockService(operations), SessionService(operations), AdminService(operations))
+        services = (
+            LockService(operations),
+            SessionService(operations),
+            RecipeService(operations),
+            AdminService(operations),
+        )
         # Set grpcio's own limit so high that ours always apply first. grpcio rejects calls without giving a reason, and
         # it also counts the calls that we are about to reject.
         most = 2 * (CALLS_MAX + STRANGERS_MAX + STANDARD_MAX)

@@ -16,6 +16,7 @@ from holdfast.protocol.errors import Throttled
 from holdfast.protocol.redact import without_secrets
 
 from ..operations import problem_of
+from ..operations.error_statuses import facts_of
 
 DOMAIN: Final = "holdfast"
 DETAILS: Final = "grpc-status-details-bin"
@@ -53,6 +54,7 @@ def duration_of(milliseconds: int) -> Duration:
 def details_of(error: HoldfastError, *, definite: bool = True) -> bytes:
     """Return the encoded google.rpc.Status. Pass ``definite=False`` if the call may have had an effect."""
     metadata = {"definite": "true" if definite and error.definite else "false"}
+    metadata |= {name: str(value).lower() for name, value in facts_of(error).items()}
     details: list[Message] = [ErrorInfo(reason=reason_of(error), domain=DOMAIN, metadata=metadata)]
     if retry_after_ms(error):
         details.append(RetryInfo(retry_delay=duration_of(retry_after_ms(error))))

@@ -74,6 +74,7 @@ def _acquire(message: pb.AcquireRequest) -> Fields:
         "capacity": _or_none(message.capacity),
         "metadata": message.metadata,
         "lock_delay_ms": milliseconds(message.lock_delay, given=message.HasField("lock_delay")),
+        "tree": message.tree,
         "session": message.session,
         "steal": message.steal,
         "now": message.now,

@@ -25,8 +25,10 @@ from ..operations import Caller, Operations
 from ..operations.callers import uncancel
 from ..operations.error_statuses import IdempotencyConflict
 from ..operations.holdings import Holding
+from ..operations.recipe_requests import Observe
 from ..operations.request_limits import CallLimit
 from ..operations.requests import HoldLock, Watch, takes_from_holder
+from ..operations.streams import Observing, Shown
 from ..traces.recent import Trace
 from ..traces.tracer import Tracer, log_answer
 from . import docs_page, event_stream, openapi, responses
@@ -115,6 +117,7 @@ class Application:
             [
                 *((each.method, each.path, partial(self._serve, each, self._caller)) for each in ENDPOINTS),
                 ("GET", event_stream.PATH, self._watch),
+                ("GET", event_stream.OBSERVE_PATH, self._observe),
                 ("GET", "/healthz", self._healthz),
                 ("GET", "/readyz", self._readyz),
                 ("GET", "/metrics", self._exposition),
@@ -224,7 +227,15 @@ class Application:
         caller = self._caller(request)
         asked = read_query(request, Watch)
         with self._call_limit.of(caller.tenant, priority=False):
-            states = await self._operations.watch(caller, asked)
+            return self._shown(request, caller, await self._operations.watch(caller, asked))
+
+    async def _observe(self, request: Request) -> ASGIApp:
+        caller = self._caller(request)
+        asked = read_query(request, Observe)
+        with self._call_limit.of(caller.tenant, priority=False):
+            return self._shown(request, caller, await self._operations.observe(caller, asked))
+
+    def _shown(self, request: Request, caller: Caller, states: Shown | Observing) -> ASGIApp:
         events = _Events(self._streamed(request, caller, event_stream.shown(states)), states.end)
         events.add(responses.rate_limit(self._operations.rate_limit_status(caller)))
         if request.scope["method"] == "HEAD":
@@ -331,10 +342,10 @@ class Application:
                     asked = await read_request(endpoint, request)
                 caller = caller.heard()
             is_resumable = isinstance(asked, HoldLock) and asked.resumable
-            if (endpoint.changes or is_resumable) and request.has(b"idempotency-key"):
+            if (endpoint.replays or is_resumable) and request.has(b"idempotency-key"):
                 number = request_id(caller.principal, request.field(b"idempotency-key"))
                 caller = msgspec.structs.replace(caller, request=number)
-                if endpoint.changes:  # Streams are not cached. Their shard group recognizes a retry.
+                if endpoint.replays:  # Streams are not cached. Their shard group recognizes a retry.
                     is_copy = self._first_answers.knows(caller)
                     return await self._while_connected(request, task, self._once(endpoint, request, caller, asked))
             work = endpoint.carry_out(self._operations, caller, asked)

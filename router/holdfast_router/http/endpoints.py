@@ -11,10 +11,12 @@ from msgspec import UNSET, Struct, UnsetType
 
 from holdfast import errors
 from holdfast.errors import HoldfastError
+from holdfast.fencing import TokenTooOld
 from holdfast.protocol.administration import LOOKS, AdminRequest
 from holdfast.protocol.errors import Conflict, Forbidden, NotFound, Throttled
 
 from ..operations import Caller, Operations
+from ..operations import recipe_requests as recipe
 from ..operations import requests as ask
 from ..operations.error_statuses import IdempotencyConflict
 from ..operations.request_limits import has_priority
@@ -46,6 +48,8 @@ def _answer(result: Struct | HoldfastError) -> BatchResult:
 
 
 Error = type[HoldfastError]
+
+_WAITING: Final = (ask.Acquire, ask.HoldLock, ask.Resume, ask.Batch, recipe.Once, recipe.Claim, recipe.Campaign)
 
 ALWAYS: Final[tuple[Error, ...]] = (
     errors.InvalidArgument,
@@ -103,7 +107,10 @@ class Endpoint:
     streams: bool = False
     """True if the response is an event stream that starts with the result."""
     changes: bool = field(init=False)
-    """True if the request changes state, and can therefore be retried with an Idempotency-Key."""
+    """True if the request changes state."""
+    replays: bool = field(init=False)
+    """True if a retry with the same Idempotency-Key gets the first response. A gate must check each retry, because it
+    may have accepted a higher token in the meantime."""
     priority: bool = field(init=False)
     """True for priority operations, which holders need in order to keep or release their locks."""
     waits: bool = field(init=False)
@@ -113,8 +120,9 @@ class Endpoint:
         # Compute these once instead of for each request. A frozen dataclass can only set them with object.__setattr__.
         changes = self.method != "GET" and self.asked not in (ask.Get, ask.Check) and not self.streams
         object.__setattr__(self, "changes", changes)
+        object.__setattr__(self, "replays", changes and self.asked is not recipe.PassGate)
         object.__setattr__(self, "priority", has_priority(self.asked))
-        object.__setattr__(self, "waits", self.asked in (ask.Acquire, ask.HoldLock, ask.Resume, ask.Batch))
+        object.__setattr__(self, "waits", self.asked in _WAITING)
 
     def is_taken_back(self, asked: Struct | None) -> bool:
         """Return whether cancelling this request certainly leaves no effect. ``asked`` is None if the request has not
@@ -125,11 +133,11 @@ class Endpoint:
         """
         if isinstance(asked, ask.Acquire):
             return not asked.steal
-        return asked is None or not self.changes or isinstance(asked, LOOKS)
+        return asked is None or not self.changes or isinstance(asked, LOOKS) or recipe.can_be_taken_back(asked)
 
     @property
     def problems(self) -> tuple[Error, ...]:
-        return (*ALWAYS, *((IdempotencyConflict,) if self.changes else ()), *self.errors)
+        return (*ALWAYS, *((IdempotencyConflict,) if self.replays else ()), *self.errors)
 
 
 _GRANT: Final[dict[str, object]] = {
@@ -162,7 +170,65 @@ _ACQUIRE_ERRORS: Final[tuple[Error, ...]] = (
     errors.LockLost,
     errors.NotHeld,
     errors.QuotaExceeded,
+    errors.VersionMismatch,
 )
+_RECIPE_ERRORS: Final[tuple[Error, ...]] = (
+    errors.LockLost,
+    errors.NotHeld,
+    errors.QuotaExceeded,
+    errors.VersionMismatch,
+)
+_RECIPE_GRANT: Final = {**_GRANT, "secret": ""}
+OBSERVED: Final[dict[str, object]] = {"leader": {"value": "10.0.0.1:80", "value_base64": "", "token": 42}}
+
+RECIPES: Final[tuple[Endpoint, ...]] = (
+    Endpoint(
+        "once", "POST", "/v1/once", "Start a job once per time window", recipe.Once, recipe.Run, Operations.once,
+        body=recipe.Once, errors=(errors.NotDue, Conflict, *_RECIPE_ERRORS),
+        example={"name": "report", "every_ms": 86400000, "timezone": "Europe/Berlin", "tolerance_ms": 30000},
+        told={**_RECIPE_GRANT, "name": "report", "window_ms": 1790028000000, "receipt": "hfr1_…"},
+    ),
+    Endpoint(
+        "offer", "POST", "/v1/offer", "Offer names to workers", recipe.Offer, recipe.Counted, Operations.offer,
+        body=recipe.Offer, errors=(errors.QuotaExceeded, errors.VersionMismatch),
+        example={"names": ["orders/7", "orders/8"]}, told={"count": 2},
+    ),
+    Endpoint(
+        "withdraw", "POST", "/v1/withdraw", "Withdraw offers", recipe.Withdraw, recipe.Counted, Operations.withdraw,
+        body=recipe.Withdraw, errors=(errors.VersionMismatch,), example={"names": ["orders/8"]}, told={"count": 1},
+    ),
+    Endpoint(
+        "claim", "POST", "/v1/claim", "Claim any one of several names", recipe.Claim, recipe.Claimed, Operations.claim,
+        body=recipe.Claim, errors=(errors.LockTimeout, *_RECIPE_ERRORS),
+        example={"prefix": "orders/", "wait_ms": 1000}, told={**_RECIPE_GRANT, "receipt": "hfr1_…"},
+    ),
+    Endpoint(
+        "done", "POST", "/v1/done", "Record a job or a claim as done, and release it", recipe.Finish, ask.Done,
+        Operations.finish, body=recipe.Finish, errors=(errors.LockLost,), example={"receipt": "hfr1_…"},
+        told={"ok": True},
+    ),
+    Endpoint(
+        "campaign", "POST", "/v1/campaign", "Become the leader of an election", recipe.Campaign, recipe.RecipeGrant,
+        Operations.campaign, body=recipe.Campaign, errors=(errors.LockTimeout, *_RECIPE_ERRORS),
+        example={"name": "scheduler", "value": "10.0.0.1:80", "wait_ms": 1000},
+        told={**_RECIPE_GRANT, "name": "scheduler", "expires_in_ms": 9800, "renew_after_ms": 3266},
+    ),
+    Endpoint(
+        "proclaim", "POST", "/v1/proclaim", "Change the leader's value", recipe.Proclaim, ask.Done,
+        Operations.proclaim, body=recipe.Proclaim, errors=(errors.LockLost, errors.VersionMismatch),
+        example={"name": "scheduler", "token": 42, "value": "10.0.0.1:81"}, told={"ok": True},
+    ),
+    Endpoint(
+        "getElection", "GET", "/v1/election", "Get the leader and the candidates of an election", recipe.GetElection,
+        recipe.ElectionState, Operations.election, query=recipe.GetElection, errors=(errors.VersionMismatch,),
+        told={**OBSERVED, "candidates": [{"value": "10.0.0.2:80", "value_base64": ""}]},
+    ),
+    Endpoint(
+        "passGate", "POST", "/v1/gate", "Present a fencing token to a gate", recipe.PassGate, ask.Done,
+        Operations.gate, body=recipe.PassGate, errors=(TokenTooOld, errors.QuotaExceeded, errors.VersionMismatch),
+        example={"name": "printer", "token": 42}, told={"ok": True},
+    ),
+)  # fmt: skip
 
 ENDPOINTS: Final[tuple[Endpoint, ...]] = (
     Endpoint(
@@ -255,6 +321,7 @@ ENDPOINTS: Final[tuple[Endpoint, ...]] = (
         body=ask.Batch, example={"operations": [{"op": "acquire", "name": "orders/7"}, {"op": "check", **_HELD}]},
         told={"results": [{"status": 200, "result": _GRANT}, {"status": 200, "result": {"held": True}}]},
     ),
+    *RECIPES,
     Endpoint(
         "administer", "POST", "/v1/admin", "Run an administration request", AdminRequest, AdminAnswer,
         _administer, body=AdminRequest, errors=(NotFound, Conflict, errors.NotHeld),

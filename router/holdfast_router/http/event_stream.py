@@ -1,4 +1,4 @@
-"""Server-sent event streams (WHATWG HTML, section 9.2) for ``GET /v1/watch`` and ``POST /v1/hold``."""
+"""Server-sent event streams (WHATWG HTML, section 9.2) for ``/v1/watch``, ``/v1/observe`` and ``/v1/hold``."""
 
 from __future__ import annotations
 
@@ -9,10 +9,12 @@ from typing import Any, Final
 import msgspec
 
 from ..operations.holdings import Holding, Lost
+from ..operations.recipe_requests import Observed
 from ..operations.requests import Grant, LockState
 from ..operations.streams import Coverage
 
 PATH: Final = "/v1/watch"
+OBSERVE_PATH: Final = "/v1/observe"
 MEDIA_TYPE: Final = "text/event-stream"
 RECONNECT_MS: Final = 1000
 """The delay before a browser reconnects a broken stream. The new stream starts with the full current state."""
@@ -28,12 +30,13 @@ HELD_EVENTS: Final = (
     "connection: release it with the secret, and resume it when the stream ends or the reason is `left`. Otherwise "
     "`expires_in_ms` counts from the arrival of the event, and closing the connection releases the lock."
 )
+_EVENTS: Final[dict[type, str]] = {LockState: "lock", Coverage: "coverage", Observed: "leader"}
 
 
-async def shown(states: AsyncIterator[LockState | Coverage]) -> AsyncGenerator[bytes, None]:
-    """Yield a ``lock`` or ``coverage`` event for each item, and heartbeat comments in between."""
+async def shown(states: AsyncIterator[LockState | Coverage | Observed]) -> AsyncGenerator[bytes, None]:
+    """Yield a ``lock``, ``coverage`` or ``leader`` event for each item, and heartbeat comments in between."""
     yield f"retry: {RECONNECT_MS}\n\n".encode()
-    coming: asyncio.Future[LockState | Coverage] = asyncio.ensure_future(anext(states))
+    coming: asyncio.Future[LockState | Coverage | Observed] = asyncio.ensure_future(anext(states))
     try:
         while True:
             await asyncio.wait((coming,), timeout=PULSE_S)
@@ -41,7 +44,7 @@ async def shown(states: AsyncIterator[LockState | Coverage]) -> AsyncGenerator[b
                 yield b":\n\n"
                 continue
             item = coming.result()
-            yield event("coverage" if isinstance(item, Coverage) else "lock", item)
+            yield event(_EVENTS[type(item)], item)
             coming = asyncio.ensure_future(anext(states))
     finally:
         coming.cancel()
@@ -101,6 +104,29 @@ def described(lock_state: dict[str, str], example: dict[str, object], refused: d
                 "200": {
                     "description": "An open-ended stream of events",
                     "content": {MEDIA_TYPE: {"schema": lock_state, "example": example}},
+                },
+                **refused,
+            },
+        }
+    }
+
+
+def observe_described(
+    name: dict[str, Any], observed: dict[str, str], example: dict[str, object], refused: dict[str, Any]
+) -> dict[str, Any]:
+    """Return the OpenAPI path item for ``/v1/observe``."""
+    return {
+        "get": {
+            "operationId": "observe",
+            "summary": "Follow the leader of an election (event stream)",
+            "description": "The stream sends a `leader` event at once, and whenever the leader or its value changes. "
+            "Changes in quick succession may be merged into one event. A `problem` event ends the stream.",
+            "tags": ["recipes"],
+            "parameters": [{"name": "name", "in": "query", "required": True, "schema": name}],
+            "responses": {
+                "200": {
+                    "description": "An open-ended stream of events",
+                    "content": {MEDIA_TYPE: {"schema": observed, "example": example}},
                 },
                 **refused,
             },

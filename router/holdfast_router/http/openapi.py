@@ -12,10 +12,11 @@ from holdfast.errors import HoldfastError
 from holdfast.protocol.administration import AdminRequest, AdminResult
 
 from ..operations.error_statuses import PROBLEMS, problem_of_kind
+from ..operations.recipe_requests import Observe, Observed
 from ..operations.requests import LockState
 from . import event_stream, responses
 from .connection import HEAD_TOO_LARGE
-from .endpoints import ALWAYS, ENDPOINTS, LOCK_STATE, AdminAnswer, Endpoint
+from .endpoints import ALWAYS, ENDPOINTS, LOCK_STATE, OBSERVED, RECIPES, AdminAnswer, Endpoint
 from .idempotency import KEY_CHARS_MAX, KEY_PATTERN
 from .problem_details import MEDIA_TYPE, ProblemDetails
 
@@ -31,6 +32,7 @@ _HEADERS = {
 _TAGS = {
     "locks": "Acquire, renew, release and inspect locks.",
     "sessions": "Hold many locks under one lease.",
+    "recipes": "Run a job once per window, share out work, elect a leader, and guard a resource with a gate.",
     "batch": "Run many operations in one request.",
     "administer": "Manage tenants and API keys, and read usage and the audit log.",
     "health": "Check whether a router can serve requests.",
@@ -44,7 +46,7 @@ counts from when you sent the request. Errors are `application/problem+json`; us
 
 def document(server: str = "/") -> dict[str, Any]:
     found = [kind for one in ENDPOINTS for kind in (one.body, one.query, one.result, one.asked) if kind is not None]
-    kinds = [*(kind for kind in dict.fromkeys(found) if kind != AdminRequest), ProblemDetails]
+    kinds = [*(kind for kind in dict.fromkeys(found) if kind != AdminRequest), Observe, Observed, ProblemDetails]
     types = _Types()
     types.add(kinds)
     types.add([AdminRequest, *get_args(AdminResult)], "Admin")
@@ -53,6 +55,9 @@ def document(server: str = "/") -> dict[str, Any]:
         paths.setdefault(endpoint.path, {})[endpoint.method.lower()] = _operation(endpoint, types)
     refused = _problems(ALWAYS, types)
     paths[event_stream.PATH] = event_stream.described(types.references[LockState], LOCK_STATE, refused)
+    paths[event_stream.OBSERVE_PATH] = event_stream.observe_described(
+        types.shape(Observe)["properties"]["name"], types.references[Observed], OBSERVED, refused
+    )
     for path, told in (
         ("/healthz", "the process is alive"),
         ("/readyz", "the router can serve requests (with ?whole=1, for every group)"),
@@ -158,11 +163,11 @@ def _operation(endpoint: Endpoint, types: _Types) -> dict[str, Any]:
         "operationId": endpoint.id,
         "summary": endpoint.summary,
         "description": _description_of(endpoint, types),
-        "tags": [_tag_of(endpoint.id)],
+        "tags": ["recipes" if endpoint in RECIPES else _tag_of(endpoint.id)],
         "parameters": [*_path_parameters(endpoint, types), *_query_parameters(endpoint, types)],
         "responses": _responses(endpoint, types),
     }
-    if endpoint.changes:
+    if endpoint.replays:
         found["parameters"].append(_IDEMPOTENCY)
     if endpoint.id == "hold":
         found["parameters"].append(_IDEMPOTENCY | {"description": "With `resumable`, a retry gets the same grant."})

@@ -11,7 +11,7 @@ from holdfast.errors import HoldfastError, LockLost, QuotaExceeded, SessionLost
 from holdfast.protocol.errors import Throttled
 from holdfast.protocol.redact import without_secrets
 
-from ..operations.error_statuses import TYPE_PREFIX, problem_of
+from ..operations.error_statuses import TYPE_PREFIX, facts_of, problem_of
 
 MEDIA_TYPE = "application/problem+json"
 
@@ -30,6 +30,8 @@ class ProblemDetails(Struct, frozen=True, kw_only=True, omit_defaults=True):
     quota: Annotated[str, Meta(description="The name of the exceeded quota.")] | UnsetType = UNSET
     limit: Annotated[int, Meta(description="The limit of the exceeded quota.")] | UnsetType = UNSET
     reason: Annotated[str, Meta(description="The reason why the lock or session was lost.")] | UnsetType = UNSET
+    running: Annotated[bool, Meta(description="True if a job is not due because it is running.")] | UnsetType = UNSET
+    newest: Annotated[int, Meta(description="The highest token that the gate has accepted.")] | UnsetType = UNSET
 
     @property
     def headers(self) -> dict[str, str]:
@@ -61,6 +63,7 @@ def details_of(error: HoldfastError) -> ProblemDetails:
         quota=quota,
         limit=limit,
         reason=error.reason.name.lower() if isinstance(error, LockLost | SessionLost) else UNSET,
+        **facts_of(error),
     )
 
 

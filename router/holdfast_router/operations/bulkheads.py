@@ -4,15 +4,16 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from functools import partial
 from typing import Final, TypeVar
 
 from msgspec import Struct
 
-from holdfast.errors import HoldfastError, InvalidLockID
+from holdfast.errors import HoldfastError, InvalidArgument, InvalidLockID
 from holdfast.protocol.lockid import parse_lock_id
 from holdfast.protocol.messages import SlotTable
-from holdfast.protocol.names import slot_of
+from holdfast.protocol.names import slot_of, tag_of
 
 from ..admission.limiter import FIRST_SPARE_LANE, NO_GROUP
 from ..admission.priority import PriorityBudgets
@@ -20,9 +21,10 @@ from ..dispatch.group import GroupDispatch
 from ..dispatch.groups import Groups
 from .callers import Caller
 from .priority import within_budget
+from .recipe_requests import Claim, Finish, Offer, Withdraw
 from .request_limits import AdmissionGuard, kind_of
 from .requests import Batch, Watch
-from .signed_text import TextSigner
+from .signed_text import RECEIPT, Receipt, TextSigner
 
 T = TypeVar("T")
 
@@ -62,7 +64,7 @@ class Bulkheads:
     def admitted(self, caller: Caller, asked: Struct, carry_out: Callable[[], Awaitable[T]]) -> Awaitable[T]:
         """Admit the request and run ``carry_out``. The result raises ``Throttled``, ``Overloaded`` or ``Unavailable``
         if the request is rejected."""
-        lanes = {self._lane_of(caller.tenant, one) for one in _operations_of(asked)}
+        lanes = self._lanes_of(caller.tenant, asked)
         if self._groups.has_stalled:
             for lane in lanes:
                 dispatch = self._groups.of_locks.get(lane)
@@ -122,10 +124,23 @@ class Bulkheads:
                 if not self._waiting[key]:
                     del self._waiting[key]
 
+    def _lanes_of(self, tenant: int, asked: Struct) -> set[int]:
+        if not isinstance(asked, (Offer, Withdraw, Claim)):
+            return {self._lane_of(tenant, one) for one in _operations_of(asked)}
+        names = asked.names or [""]
+        if isinstance(asked, Claim) and asked.prefix and tag_of(asked.prefix) != asked.prefix:
+            names = [asked.prefix]
+        lanes = {self._lane_of_name(tenant, name, asked) for name in names}
+        # A claim that has candidates in several groups continues without a stalled one.
+        return {self._lane_of_name(tenant, "", asked)} if isinstance(asked, Claim) and len(lanes) > 1 else lanes
+
     def _lane_of(self, tenant: int, operation: Struct) -> int:
         if isinstance(operation, Watch):
             return NO_GROUP  # Starting a watch does not wait for a group.
-        name, table = self._name_of(tenant, operation), self._table()
+        return self._lane_of_name(tenant, self._name_of(tenant, operation), operation)
+
+    def _lane_of_name(self, tenant: int, name: str, operation: Struct) -> int:
+        table = self._table()
         if not name or table is None:
             return _SPANNING + 1 + kind_of(type(operation))
         try:
@@ -135,6 +150,9 @@ class Bulkheads:
         return table.groups[at] | table.groups[at + 1] << 8
 
     def _name_of(self, tenant: int, operation: Struct) -> str:
+        if self._groups.has_stalled and isinstance(operation, Finish):
+            with suppress(InvalidArgument):  # The operation will report the error.
+                return self._signer.verify(tenant, RECEIPT, operation.receipt, Receipt).name
         lock_id: str = getattr(operation, "lock_id", "")
         # Verifying a LockID twice is only worth its cost while the result may be a stalled group.
         if not lock_id or not self._groups.has_stalled:

@@ -5,12 +5,13 @@ The ``slug`` is the stable error code for programs. Titles and messages are for 
 
 from __future__ import annotations
 
-from typing import Final
+from typing import Any, Final
 
 from msgspec import Struct
 
 from holdfast import errors
 from holdfast.errors import HoldfastError
+from holdfast.fencing import TokenTooOld
 from holdfast.protocol.errors import Conflict, Forbidden, NotFound, Throttled
 
 TYPE_PREFIX: Final = "urn:holdfast:error:"
@@ -48,6 +49,9 @@ PROBLEMS: Final[dict[type[HoldfastError], Problem]] = {
     NotFound: Problem("not-found", "The resource does not exist", 404, "NOT_FOUND"),
     Conflict: Problem("conflict", "The request conflicts with the current state", 409, "FAILED_PRECONDITION"),
     errors.LockTimeout: Problem("lock-timeout", "The lock could not be acquired in time", 409, "ABORTED"),
+    errors.NotDue: Problem("not-due", "The job is running or has already run in this window", 409, "ABORTED"),
+    TokenTooOld: Problem("token-too-old", "The gate has accepted a higher token", 409, "FAILED_PRECONDITION"),
+    errors.VersionMismatch: Problem("level-too-low", "The cluster must be upgraded first", 409, "FAILED_PRECONDITION"),
     errors.AlreadyHeld: Problem("already-held", "The session already holds this lock", 409, "ALREADY_EXISTS"),
     errors.CapacityMismatch: Problem(
         "capacity-mismatch", "The semaphore has a different capacity", 409, "FAILED_PRECONDITION"
@@ -74,3 +78,10 @@ def problem_of_kind(kind: type[HoldfastError]) -> Problem:
     """Return the table entry of the closest base class. An error without an entry is treated as an unknown outcome."""
     found = next((PROBLEMS[base] for base in kind.__mro__ if base in PROBLEMS), None)
     return found or PROBLEMS[errors.OutcomeUnknown]
+
+
+def facts_of(error: HoldfastError) -> dict[str, Any]:
+    """Return the members that both interfaces add to the error of a recipe."""
+    if isinstance(error, errors.NotDue):
+        return {"running": error.running}
+    return {"newest": error.newest} if isinstance(error, TokenTooOld) else {}

@@ -12,9 +12,10 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
-from holdfast._util.arguments import metadata_of, prefix_of, reason_of
+from holdfast._util.arguments import metadata_of, prefix_of, reason_of, tree_options_of
 from holdfast._util.wait_for_release import until_let_go
 from holdfast.core.client import ClientCore
+from holdfast.core.lease import GroupClient
 from holdfast.core.lock import Hold, Listener
 from holdfast.core.refusals import refusal
 from holdfast.errors import HoldfastError, InvalidArgument, LockLost, NotHeld, SessionLost, Unavailable, after_a_change
@@ -99,21 +100,32 @@ class LockOperations:
             await check_unsealed(core, session)
         hold = _hold_for(caller, core, asked, ttl_ms, options)
         try:
-            token, until_ms = await _had(hold)
+            until_ms = await _had(hold)
         except SessionLost:
             if session is None or not session.has_notes:
                 raise
             await Parts(core, session, self._leaders).reopen(hold.group)
             hold = _hold_for(caller, core, asked, ttl_ms, options)
-            token, until_ms = await _had(hold)
+            until_ms = await _had(hold)
+        with after_a_change() if asked.steal else nullcontext():
+            return await self._grant(caller, hold, until_ms, session, asked.session)
+
+    async def pass_on(self, caller: Caller, hold: Hold) -> Grant:
+        """Pass a held lock to the caller, as the result of :meth:`acquire` does."""
+        return await self._grant(caller, hold, _let_go(hold), None, "")
+
+    async def _grant(
+        self, caller: Caller, hold: Hold, until_ms: float, session: SessionKey | None, handle: str
+    ) -> Grant:
+        """Return the grant of a hold that the router no longer manages. Release it if the caller does not get it."""
+        core, token, ttl_ms = hold.core, hold.token, hold.ttl_ms
         try:
-            with after_a_change() if asked.steal else nullcontext():
-                if session is not None:
-                    until_ms = await _hand_over(Parts(core, session, self._leaders), hold)
-                    await check_unsealed(core, session)
-                more_ms = caller.drift_ms(core.clock())
-                if more_ms > ttl_ms * DRIFT_PART_MAX:
-                    until_ms = await _extend(core, hold, session, min(ttl_ms + more_ms, TTL_MS_MAX))
+            if session is not None:
+                until_ms = await _hand_over(Parts(core, session, self._leaders), hold)
+                await check_unsealed(core, session)
+            more_ms = caller.drift_ms(core.clock())
+            if more_ms > ttl_ms * DRIFT_PART_MAX:
+                until_ms = await _extend(core, hold, session, min(ttl_ms + more_ms, TTL_MS_MAX))
         except BaseException:
             # The caller never receives this grant, so release it.
             hold.release_grant()
@@ -124,7 +136,7 @@ class LockOperations:
             caller.untold.append(hold.release_grant)
         lock_id = self._lock_id(caller, hold)
         expires_in_ms = caller.expires_in_ms(until_ms)
-        return Grant(name=asked.name, token=token, lock_id=lock_id, expires_in_ms=expires_in_ms, session=asked.session)
+        return Grant(name=hold.name, token=token, lock_id=lock_id, expires_in_ms=expires_in_ms, session=handle)
 
     async def hold(self, caller: Caller, asked: HoldLock) -> Holding:
         """Acquire a lock like :meth:`acquire`, and keep renewing it for the caller."""
@@ -137,13 +149,14 @@ class LockOperations:
             return await self._hold_resumably(core, caller, asked)
         hold = _hold_for(caller, core, asked, asked.ttl_ms, _options(asked, b"", b""))
         holding = ConnectionHolding(hold)
-        await _acquired(hold, holding)
+        await acquired(hold, holding)
         holding.lock_id = self._lock_id(caller, hold)
         return holding
 
     async def _hold_resumably(self, core: ClientCore, caller: Caller, asked: HoldLock) -> Holding:
         hold = _hold_for(caller, core, asked, asked.ttl_ms, _options(asked, caller.request, b""))
-        token, until_ms = await _had(hold, _ReliedOn())
+        until_ms = await _had(hold, ReliedOn())
+        token = hold.token
         holding = ResumableHolding(self._held_names, core, caller, asked.name, token, asked.ttl_ms)
         secret = self._secrets.make(caller.tenant, asked.name, token)
         holding.granted(self._lock_id(caller, hold), secret, until_ms, hold.release_grant)
@@ -151,7 +164,7 @@ class LockOperations:
 
     async def resume(self, caller: Caller, asked: Resume) -> Holding:
         """Renew a resumable hold and keep renewing it. If the lock is already lost, the first event reports that."""
-        name, token = self._named(caller, Renew(lock_id=asked.lock_id))
+        name, token = self.named(caller, Renew(lock_id=asked.lock_id))
         self._secrets.check(asked.secret, caller.tenant, name, token)
         core = self._holding_core_of(caller.tenant)
         holding = ResumableHolding(self._held_names, core, caller, name, token, asked.ttl_ms)
@@ -160,7 +173,7 @@ class LockOperations:
 
     async def release(self, caller: Caller, asked: Release) -> Done:
         """Release a lock. Raises ``NotHeld`` if it is no longer held under this grant."""
-        name, token = self._named(caller, asked)
+        name, token = self.named(caller, asked)
         if asked.secret:
             self._secrets.check(asked.secret, caller.tenant, name, token)
         core = self._core_of(caller.tenant)
@@ -187,7 +200,7 @@ class LockOperations:
         Raises ``NotHeld`` if the grant has ended, ``LockLost`` if it is being revoked, and ``InvalidArgument`` if the
         lock belongs to a session.
         """
-        name, token = self._named(caller, asked)
+        name, token = self.named(caller, asked)
         answer = await ask(self._core_of(caller.tenant), Kind.RENEW, name, token, ttl_ms=asked.ttl_ms)
         if answer.status != Status.OK:
             error = _why_not(answer, name, token)
@@ -204,7 +217,7 @@ class LockOperations:
         return lock_state(msgspec.convert(answer.detail, LockView))
 
     async def check(self, caller: Caller, asked: Check) -> Checked:
-        name, token = self._named(caller, asked, KeyRole.READ)
+        name, token = self.named(caller, asked, KeyRole.READ)
         answer = await ask(self._core_of(caller.tenant), Kind.CHECK, name, token)
         if answer.status not in (Status.OK, Status.NOT_HELD):
             raise _why_not(answer, name, token)
@@ -228,7 +241,7 @@ class LockOperations:
     def _lock_id(self, caller: Caller, hold: Hold) -> str:
         return LockID(caller.tenant, hold.name, hold.token).text(self._signer.key(caller.tenant))
 
-    def _named(self, caller: Caller, asked: Release | Renew | Check, role: KeyRole = KeyRole.LOCKS) -> tuple[str, int]:
+    def named(self, caller: Caller, asked: Release | Renew | Check, role: KeyRole = KeyRole.LOCKS) -> tuple[str, int]:
         """Return the name and token of the grant that a request refers to, after checking the caller's permission."""
         name, token = asked.name, asked.token
         if asked.lock_id:
@@ -243,7 +256,7 @@ class LockOperations:
         return name, token
 
 
-class _ReliedOn:
+class ReliedOn:
     """A listener that does nothing. A hold with a listener counts as in use, so a release by LockID revokes the hold
     instead of freeing it immediately."""
 
@@ -257,15 +270,21 @@ def _level_of(core: ClientCore, name: str) -> int:
     return group.level
 
 
-def _hold_for(caller: Caller, core: ClientCore, asked: Acquire, ttl_ms: int, options: Options) -> Hold:
-    if core.group_of(asked.name).level >= COORDINATING:
+def attributed(options: Options, caller: Caller, group: GroupClient) -> Options:
+    """Add the caller's identity to the options of an acquire, if the group can store it."""
+    if group.level >= COORDINATING:
         options.change = attribution(caller.principal, caller.address).encode()
+    return options
+
+
+def _hold_for(caller: Caller, core: ClientCore, asked: Acquire, ttl_ms: int, options: Options) -> Hold:
+    options = attributed(options, caller, core.group_of(asked.name))
     hold = Hold(core, asked.name, ttl_ms, asked.wait_ms, options, None, True)
     hold.trace = trace_context()
     return hold
 
 
-async def _acquired(hold: Hold, listener: Listener | None) -> None:
+async def acquired(hold: Hold, listener: Listener | None) -> None:
     """Wait until the lock is granted. Cancelling the call withdraws the request."""
     waiter: asyncio.Future[None] = asyncio.get_running_loop().create_future()
     hold.core.check_open()
@@ -277,16 +296,24 @@ async def _acquired(hold: Hold, listener: Listener | None) -> None:
         raise
 
 
-async def _had(hold: Hold, listener: Listener | None = None) -> tuple[int, float]:
-    """Acquire the lock, hand the hold over to the caller, and return the token and the lease deadline."""
-    await _acquired(hold, listener)
-    # The hold may have been lost before this task resumed. In that case it has no time left.
+async def _had(hold: Hold, listener: Listener | None = None) -> float:
+    """Acquire the lock, hand the hold over to the caller, and return the lease deadline."""
+    await acquired(hold, listener)
+    return _let_go(hold)
+
+
+def _let_go(hold: Hold) -> float:
+    check_held(hold)
     until_ms = hold.until_ms
-    if until_ms <= hold.core.clock():
+    hold.leave_to_its_caller()
+    return until_ms
+
+
+def check_held(hold: Hold) -> None:
+    """Release a hold that was lost before the request's task resumed, and raise ``LockLost``."""
+    if hold.until_ms <= hold.core.clock():
         hold.give_up()
         raise LockLost(hold.name, hold.token, hold.reason or Reason.EXPIRED, hold.text)
-    hold.leave_to_its_caller()
-    return hold.token, until_ms
 
 
 async def _hand_over(parts: Parts, hold: Hold) -> float:
@@ -326,7 +353,9 @@ def _options(asked: Acquire, request: bytes, session: bytes) -> Options:
         raise InvalidArgument("steal must be true when now is set")
     if asked.steal and asked.mode != "exclusive":
         raise InvalidArgument(f"mode must be 'exclusive' when steal is set, got {asked.mode!r}")
-    return Options(
+    if asked.tree and (asked.steal or asked.mode == "permits"):
+        raise InvalidArgument("a tree lock is exclusive or shared and does not steal: leave these fields out")
+    options = Options(
         mode=MODES[asked.mode],
         permits=asked.permits,
         capacity=asked.capacity,
@@ -338,6 +367,7 @@ def _options(asked: Acquire, request: bytes, session: bytes) -> Options:
         session=session,
         request=request,
     )
+    return tree_options_of(asked.name, options) if asked.tree else options
 
 
 def _why_not(answer: Answer, name: str, token: int) -> HoldfastError:

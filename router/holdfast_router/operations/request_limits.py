@@ -20,6 +20,7 @@ from holdfast.protocol.limits import BUSY_RETRY_MS
 
 from ..admission.decision import RateLimitStatus
 from ..admission.limiter import NO_GROUP, RateLimiter
+from .recipe_requests import Campaign, Claim, Finish, GetElection, Offer, Once, PassGate, Proclaim, Withdraw
 from .requests import (
     Acquire,
     Batch,
@@ -57,7 +58,18 @@ _KINDS: Final[dict[type[Struct], Kind]] = {
     EndSession: Kind.END,
     ListSessions: Kind.SESSIONS,
     Watch: Kind.GET,
+    Once: Kind.ACQUIRE,
+    Campaign: Kind.ACQUIRE,
+    Claim: Kind.CLAIM,
+    Finish: Kind.FINISH,
+    Offer: Kind.MARK,
+    Withdraw: Kind.MARK,  # Unlike a WITHDRAW with a token, it has no priority.
+    PassGate: Kind.MARK,
+    Proclaim: Kind.PROCLAIM,
+    GetElection: Kind.WAITERS,
 }
+_STEPS: Final[dict[type[Struct], int]] = {Once: 3, GetElection: 2}
+"""The number of operations to charge for a request that usually takes several."""
 
 
 class _Admitted:
@@ -171,6 +183,8 @@ def is_read(asked: Struct) -> bool:
 
 def charge_of(asked: Struct) -> tuple[int, bool]:
     """Return the number of operations to charge for a request, and whether all of them are priority operations."""
+    if isinstance(asked, (Offer, Withdraw)):
+        return len(asked.names), False
     if not isinstance(asked, Batch):
         return _charge_of_one(type(asked))
     charges = [_charge_of_one(type(one)) for one in asked.operations]
@@ -180,7 +194,7 @@ def charge_of(asked: Struct) -> tuple[int, bool]:
 @cache
 def _charge_of_one(asked: type[Struct]) -> tuple[int, bool]:
     # Session handles are signed, so the caller is known to own the session.
-    return 1, frames.is_priority(kind_of(asked), None, vouched=True)
+    return _STEPS.get(asked, 1), frames.is_priority(kind_of(asked), None, vouched=True)
 
 
 @cache

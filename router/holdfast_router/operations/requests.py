@@ -61,6 +61,10 @@ Metadata = Annotated[
 Why = Annotated[
     str, Meta(max_length=REASON_BYTES_MAX, description="An explanation that is sent to the holder that loses the lock.")
 ]
+LockDelay = Annotated[
+    int, Meta(ge=0, le=LOCK_DELAY_MS_MAX,
+              description="The time for which the lock stays unavailable if this lease expires."),
+]  # fmt: skip
 Permits = Annotated[int, Meta(ge=1, le=PERMITS_MAX)]
 Limit = Annotated[int, Meta(ge=1, le=LIST_PAGE_MAX, description="The maximum number of results per page.")]
 Cursor = Annotated[
@@ -93,14 +97,11 @@ class AcquireOptions(Asked, frozen=True, kw_only=True):
     permits: Annotated[Permits, Meta(description="The number of permits to acquire. Requires mode `permits`.")] = 1
     capacity: Annotated[Permits, Meta(description="The total number of permits. Requires mode `permits`.")] = 1
     metadata: Metadata = ""
-    lock_delay_ms: Annotated[
-        int,
-        Meta(
-            ge=0,
-            le=LOCK_DELAY_MS_MAX,
-            description="The time for which the lock stays unavailable if this lease expires.",
-        ),
-    ] = 0
+    lock_delay_ms: LockDelay = 0
+    tree: Annotated[
+        bool, Meta(description="Also exclude the tree locks above and below the name, unless both are shared. The name"
+                   " needs a `{tag}`, and each `/` after it ends a folder."),
+    ] = False  # fmt: skip
     session: Annotated[SessionText, Meta(description="Hold the lock under this session's lease.")] = ""
     steal: Annotated[bool, Meta(description="Take the lock from its current holders, ahead of all waiters.")] = False
     now: Annotated[

@@ -32,13 +32,15 @@ from ..admission.limiter import RateLimiter
 from ..admission.priority import PriorityBudgets
 from ..dispatch.groups import Groups
 from ..sdk.listener import ClientListener
+from . import recipe_requests as recipe
 from .bulkheads import Bulkheads
 from .callers import Caller, uncancel
 from .error_statuses import problem_of
 from .holdings import Holding
 from .local_link import Leaders, Links, Use, Uses
 from .locks import LockOperations
-from .request_limits import AdmissionGuard, is_read
+from .recipes import RecipeOperations
+from .request_limits import AdmissionGuard, charge_of, is_read
 from .requests import (
     Acquire,
     Batch,
@@ -70,7 +72,7 @@ from .requests import (
 from .resumable import HoldSecrets
 from .sessions import SessionOperations
 from .signed_text import TextSigner
-from .streams import Shown, begin_watch
+from .streams import Observing, Shown, begin_watch
 
 Result = Grant | Renewed | Done | LockState | Checked | SessionKept
 
@@ -127,6 +129,7 @@ class Operations:
         secrets = HoldSecrets(secret)
         self._leaders: Leaders = lambda: groups.leaders
         self._locks = LockOperations(self._core_of, self._holding_core_of, signer, secrets, self._leaders)
+        self._recipes = RecipeOperations(self._core_of, self._holding_core_of, self._locks, signer, secrets)
         self._sessions = SessionOperations(self._core_of, signer, longest_ttl_ms, self._leaders)
 
     def caller(self, key: str, address: str = "", request: bytes = b"") -> Caller:
@@ -178,17 +181,15 @@ class Operations:
     def _count(self, caller: Caller, asked: Struct, outcome: object) -> None:
         """Add a finished or rejected request to the usage counters of the caller's API key."""
         meter = self._meters.use(caller.principal, caller.address)
-        if isinstance(outcome, Refusal) and meter.refused(
-            outcome, len(asked.operations) if isinstance(asked, Batch) else 1
-        ):
+        if isinstance(outcome, Refusal) and meter.refused(outcome, charge_of(asked)[0]):
             return
         if isinstance(asked, Batch):
             for one, result in zip_longest(asked.operations, outcome if isinstance(outcome, list) else ()):
                 self._count(caller, one, refusal_of(result) if isinstance(result, HoldfastError) else result)
         elif is_read(asked):
-            meter.reads += 1
+            meter.reads += charge_of(asked)[0]
         else:
-            meter.writes += 1
+            meter.writes += charge_of(asked)[0]
 
     # Locks.
 
@@ -228,6 +229,39 @@ class Operations:
 
     async def _begin_watch(self, caller: Caller, asked: Watch) -> CoreWatch:
         return begin_watch(self._core_of(caller.tenant), caller, asked)
+
+    # Recipes.
+
+    async def once(self, caller: Caller, asked: recipe.Once) -> recipe.Run:
+        return await self._admitted(caller, asked, self._recipes.once)
+
+    async def offer(self, caller: Caller, asked: recipe.Offer) -> recipe.Counted:
+        return await self._admitted(caller, asked, self._recipes.offer)
+
+    async def withdraw(self, caller: Caller, asked: recipe.Withdraw) -> recipe.Counted:
+        return await self._admitted(caller, asked, self._recipes.withdraw)
+
+    async def claim(self, caller: Caller, asked: recipe.Claim) -> recipe.Claimed:
+        return await self._admitted(caller, asked, self._recipes.claim)
+
+    async def finish(self, caller: Caller, asked: recipe.Finish) -> Done:
+        return await self._admitted(caller, asked, self._recipes.finish)
+
+    async def campaign(self, caller: Caller, asked: recipe.Campaign) -> recipe.RecipeGrant:
+        return await self._admitted(caller, asked, self._recipes.campaign)
+
+    async def proclaim(self, caller: Caller, asked: recipe.Proclaim) -> Done:
+        return await self._admitted(caller, asked, self._recipes.proclaim)
+
+    async def election(self, caller: Caller, asked: recipe.GetElection) -> recipe.ElectionState:
+        return await self._admitted(caller, asked, self._recipes.election)
+
+    async def gate(self, caller: Caller, asked: recipe.PassGate) -> Done:
+        return await self._admitted(caller, asked, self._recipes.gate)
+
+    async def observe(self, caller: Caller, asked: recipe.Observe) -> Observing:
+        """Start following an election. It is charged like a watch of its lock."""
+        return Observing(await self.watch(caller, Watch(name=asked.name)))
 
     # Sessions.
 

@@ -1,18 +1,19 @@
-"""Session handles and cursors as signed strings, which callers cannot forge, modify or use with another tenant."""
+"""Session handles, cursors and receipts as signed strings, which callers cannot modify or use with another tenant."""
 
 from __future__ import annotations
 
 from functools import lru_cache, partial
-from typing import Final, TypeVar
+from typing import Annotated, Final, TypeVar
 
 import msgspec
 
 from holdfast.errors import InvalidArgument
-from holdfast.protocol.frames import decoder, encode
-from holdfast.protocol.limits import INCARNATION_BYTES
+from holdfast.protocol.frames import MarkKind, decoder, encode
+from holdfast.protocol.limits import INCARNATION_BYTES, MARK_TTL_MS_MAX, TOKEN_MAX
 from holdfast.protocol.signing import signed, signing_key, verified
 
 T = TypeVar("T", bound=msgspec.Struct)
+_Number = Annotated[int, msgspec.Meta(ge=0, le=TOKEN_MAX)]
 
 TENANTS_KEPT: Final = 1024
 """The number of signing keys to cache. Deriving a key costs as much as signing with it."""
@@ -65,6 +66,19 @@ class Cursor(msgspec.Struct, array_like=True, frozen=True):
     inner: str
 
 
+class Receipt(msgspec.Struct, array_like=True, frozen=True):
+    """The grant of a job or a claim, and the mark that records its work as done."""
+
+    name: str
+    token: _Number
+    secret: str
+    """The secret of a resumable grant, or empty."""
+    kind: MarkKind | None
+    """The kind of the mark, or None if there is nothing left to record."""
+    value: _Number
+    ttl_ms: Annotated[int, msgspec.Meta(ge=0, le=MARK_TTL_MS_MAX)]
+
+
 class TextSigner:
     """Signs and verifies values with a per-tenant key that is derived from the cluster secret."""
 
@@ -91,4 +105,5 @@ class TextSigner:
 
 SESSION: Final = "hfs1"
 CURSOR: Final = "hfc1"
-_PURPOSES: Final = {SESSION: b"session", CURSOR: b"cursor"}
+RECEIPT: Final = "hfr1"
+_PURPOSES: Final = {SESSION: b"session", CURSOR: b"cursor", RECEIPT: b"receipt"}

@@ -1,4 +1,4 @@
-"""Watches for HTTP and gRPC callers."""
+"""Watches of locks and observers of elections for HTTP and gRPC callers."""
 
 from __future__ import annotations
 
@@ -9,10 +9,13 @@ from typing import Final
 
 from msgspec import Struct
 
+from holdfast._steps import election
 from holdfast._util.arguments import prefix_of
 from holdfast.core.client import ClientCore
 from holdfast.core.watch import Watch as CoreWatch
 from holdfast.errors import InvalidArgument
+from holdfast.protocol.frames import LockView
+from holdfast.protocol.metadata import metadata_fields
 from holdfast.protocol.names import check_name
 from holdfast.protocol.permissions import check_permission
 from holdfast.protocol.tenants import KeyRole
@@ -20,6 +23,7 @@ from holdfast.protocol.tenants import KeyRole
 from .callers import Caller
 from .holdings import LOOKS_PER_TTL, Holding, Lost
 from .local_link import Leaders
+from .recipe_requests import Leader, Observed
 from .requests import LockState, Watch, lock_state
 
 __all__ = ["LOOKS_PER_TTL", "Holding", "Lost", "Shown", "begin_watch"]  # Release 0.4.0 defined the first three here.
@@ -67,6 +71,10 @@ class Shown:
         return self
 
     async def __anext__(self) -> LockState | Coverage:
+        item = await self.next_view()
+        return item if isinstance(item, Coverage) else lock_state(item)
+
+    async def next_view(self) -> LockView | Coverage:
         watch = self._watch
         while True:
             unread = watch.unread_groups if watch.prefix else []
@@ -82,7 +90,7 @@ class Shown:
                 if not watch.changed:
                     raise StopAsyncIteration  # The watch was closed in the meantime.
         self._told()
-        return lock_state(watch.take())
+        return watch.take()
 
     def _new_coverage(self, unread: list[int]) -> Coverage | None:
         leaders = self._leaders() if unread else {}
@@ -98,3 +106,33 @@ class Shown:
     async def aclose(self) -> None:
         """End the watch. This method exists for ``contextlib.aclosing``."""
         self.end()
+
+
+class Observing:
+    """An async iterator over the leaders of an election. Like :class:`Shown`, it must be closed."""
+
+    def __init__(self, states: Shown) -> None:
+        self._states = states
+        self._succession = election.Succession()
+
+    def __aiter__(self) -> Observing:
+        return self
+
+    async def __anext__(self) -> Observed:
+        while True:
+            view = await self._states.next_view()
+            if isinstance(view, LockView) and self._succession.is_news(view.holders):
+                return Observed(leader=leader_of(self._succession.leader))
+
+    def end(self) -> None:
+        self._states.end()
+
+    async def aclose(self) -> None:
+        self.end()
+
+
+def leader_of(leader: election.Leader | None) -> Leader | None:
+    if leader is None:
+        return None
+    text, encoded = metadata_fields(leader.value)
+    return Leader(value=text, value_base64=encoded, token=leader.token)

@@ -32,6 +32,9 @@ class Failing:
     def caller(self, key: str, address: str = "", request: bytes = b"") -> Caller:
         return Caller(self._directory.authenticate(key), 0.0, address, request)
 
+    def count_overloaded(self, tenant: int) -> None:
+        """Count nothing, because the stub has no usage counters."""
+
     async def acquire(self, caller: Caller, asked: Acquire) -> Granted:
         self.callers.append(caller)
         if self.error is not None:

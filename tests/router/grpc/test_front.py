@@ -24,6 +24,7 @@ from holdfast.errors import LockTimeout
 from holdfast.protocol.errors import Throttled
 from holdfast.v1 import admin_pb2 as apb
 from holdfast.v1 import locks_pb2 as pb
+from holdfast.v1 import recipes_pb2 as rpb
 from holdfast.v1 import sessions_pb2 as spb
 from holdfast.v1.types_pb2 import Grant, GrantRef
 from holdfast_router.grpc import calls
@@ -34,10 +35,15 @@ from tests.router.grpc.calling import Api, Refusal, refused
 from tests.router.grpc.stub_server import BUSY, StubServer
 from tests.support.tenants import OPERATOR_KEY, TENANT_KEY, key_of, meta_of, tenant_of
 
-SERVICES = ("holdfast.v1.LockService", "holdfast.v1.SessionService", "holdfast.v1.AdminService")
+SERVICES = (
+    "holdfast.v1.LockService",
+    "holdfast.v1.SessionService",
+    "holdfast.v1.RecipeService",
+    "holdfast.v1.AdminService",
+)
 RPCS = [
     (service, method.name, method.client_streaming, method.server_streaming)
-    for file in (pb, spb, apb)
+    for file in (pb, spb, rpb, apb)
     for service, descriptor in file.DESCRIPTOR.services_by_name.items()
     for method in descriptor.methods
 ]

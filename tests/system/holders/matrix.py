@@ -51,7 +51,7 @@ EXEMPTIONS = (
     ),
     Exemption(
         ("release_in_outage",),
-        lambda way: not way.has(Trait.SDK | Trait.REQUEST_ID),
+        lambda way: not way.has(Trait.SDK | Trait.REQUEST_ID | Trait.CALLER_RENEWS),
         "No client outlives the block to send the release again after an outage. The lock ends with its TTL.",
     ),
     Exemption(
@@ -68,6 +68,16 @@ EXEMPTIONS = (
         ("late_copy_after_restart",),
         lambda way: not way.has(Trait.REQUEST_ID),
         "The caller cannot send a request again after it has received the response.",
+    ),
+    Exemption(
+        ("late_copy_after_restart",),
+        lambda way: bool(way.recipe),
+        "A recipe cannot steal a lock.",
+    ),
+    Exemption(
+        ("repeat_after_restart",),
+        lambda way: way.recipe == "claim" and not way.has(Trait.SDK),
+        "Another router handles a repeated claim as a new one. The first name is offered again when its TTL ends.",
     ),
     Exemption(
         ("release_elsewhere", "cut_off_and_released"),

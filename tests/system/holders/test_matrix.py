@@ -30,7 +30,7 @@ def test_every_guarantee_is_checked_for_every_holder_type_that_offers_it() -> No
         for column, count in enumerate(counts)
         if not count
     ]
-    assert unchecked == [("`/v1/hold`, hang up to release", "once")]
+    assert unchecked == [("`/v1/hold`, hang up to release", "once"), ("HTTP and gRPC: claim", "once")]
 
 
 def test_every_single_file_client_is_in_matrix() -> None:

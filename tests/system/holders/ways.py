@@ -7,7 +7,7 @@ import shutil
 import subprocess
 import sys
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 ROOT = Path(__file__).parents[3]
@@ -108,6 +108,18 @@ def _over(protocol: str, kind: str, row: str, traits: Trait, *, is_fast: bool = 
     return Way(f"{protocol}_{kind}", row, command, ("response",), traits, is_fast=is_fast)
 
 
+def _recipe_over(recipe: str, row: str, *, is_resumable: bool = True) -> list[Way]:
+    """Return the ways to use a recipe without the SDK."""
+    repeats = Trait.NONE if recipe == "claim" else Trait.REQUEST_ID
+    variants = [("http", recipe, Trait.CALLER_RENEWS), ("grpc", recipe, Trait.CALLER_RENEWS)]
+    if is_resumable:
+        variants.append(("http", f"{recipe}_resumable", Trait.NONE))
+    return [
+        replace(_over(protocol, kind, f"HTTP and gRPC: {row}", traits | repeats, is_fast=False), recipe=recipe)
+        for protocol, kind, traits in variants
+    ]
+
+
 def _script(program: str, file: str) -> Callable[[Arguments], list[str]]:
     return lambda given: [program, str(PROGRAMS / file), *given.words()]
 
@@ -172,6 +184,10 @@ WAYS = (
     _over("grpc", "renew", "gRPC: `Acquire` and `Renew`", _RENEWED),
     _over("grpc", "keepalive", "gRPC: session by `KeepAlive`", _SESSION, is_fast=False),
     _over("grpc", "attach", "gRPC: session by `Attach`", _SESSION),
+    *_recipe_over("once", "`once`"),
+    *_recipe_over("claim", "claim"),
+    *_recipe_over("election", "election"),
+    *_recipe_over("tree", "tree lock", is_resumable=False),
     Way("go", "Go client", _go, ("context",), needs=("go",), build=_build_go),
     Way("java", "Java client", _java, ("held", "lost"), needs=("javac", "java"), build=_build_java),
     Way("javascript", "JavaScript client", _script("node", "program.mjs"), ("check", "signal"), needs=("node",)),

@@ -18,6 +18,8 @@ CALL_S = 5
 PAUSE_S = 0.1
 RENEW_S = 0.7
 PATIENCE_S = 15
+WINDOW_S = 0.2
+"""The window of ``once``. It is shorter than any run, so that every caller is due."""
 
 
 class TryAgain(Exception):
@@ -66,6 +68,10 @@ class Lease:
 
     def release(self):
         raise NotImplementedError
+
+    def finish(self):
+        """Release the lock after the work has succeeded."""
+        self.release()
 
     def close(self):
         self.is_over.set()
@@ -131,7 +137,7 @@ def hold(lease):
     except KeyboardInterrupt:
         return "cancelled"
     except Refused as error:
-        return "timeout" if error.code == "lock-timeout" and error.definite else f"error {error.code}"
+        return "timeout" if error.code in ("lock-timeout", "not-due") and error.definite else f"error {error.code}"
     report("granted", lease.token)
     if not isinstance(lease, SessionLease):
         lease.start_keeping()
@@ -139,7 +145,7 @@ def hold(lease):
     time.sleep(CLEAN_UP_S)
     report("stopped")
     try:
-        repeat(lease.release, PATIENCE_S)
+        repeat(lease.finish if was_kept else lease.release, PATIENCE_S)
     except (TryAgain, Refused) as error:
         if was_kept:
             return f"error {error!r}"

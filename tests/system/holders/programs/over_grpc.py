@@ -10,13 +10,22 @@ from datetime import timedelta
 import grpc
 from google.rpc import error_details_pb2, status_pb2
 
-from holdfast.v1 import locks_pb2, locks_pb2_grpc, sessions_pb2, sessions_pb2_grpc, types_pb2
-from tests.system.holders.programs.lease import CALL_S, RENEW_S, Lease, Refused, SessionLease, TryAgain, main
+from holdfast.v1 import (
+    locks_pb2,
+    locks_pb2_grpc,
+    recipes_pb2,
+    recipes_pb2_grpc,
+    sessions_pb2,
+    sessions_pb2_grpc,
+    types_pb2,
+)
+from tests.system.holders.programs.lease import CALL_S, RENEW_S, WINDOW_S, Lease, Refused, SessionLease, TryAgain, main
 
 RECONNECT = [(f"grpc.{which}_reconnect_backoff_ms", 200) for which in ("initial", "max")]
 CHANNEL = grpc.insecure_channel(os.environ["HOLDFAST_GRPC"], [*RECONNECT, ("grpc.enable_http_proxy", 0)])
 LOCKS = locks_pb2_grpc.LockServiceStub(CHANNEL)
 SESSIONS = sessions_pb2_grpc.SessionServiceStub(CHANNEL)
+RECIPES = recipes_pb2_grpc.RecipeServiceStub(CHANNEL)
 METADATA = [("authorization", f"Bearer {os.environ['HOLDFAST_API_KEY']}")]
 
 
@@ -63,7 +72,7 @@ class Renewed(Lease):
 
     def acquire(self):
         sent_at = time.monotonic()
-        grant, self._grant = acquire(self, ttl=timedelta(seconds=self.options.ttl))
+        grant, self._grant = acquire(self, ttl=timedelta(seconds=self.options.ttl), tree=self.options.kind == "tree")
         self.token = grant.token
         self.extend(sent_at + seconds(grant.expires_in))
 
@@ -75,6 +84,30 @@ class Renewed(Lease):
 
     def release(self):
         call(LOCKS.Release, locks_pb2.ReleaseRequest(grant=self._grant))
+
+
+class Recipe(Renewed):
+    """``Once``, ``Claim`` or ``Campaign``."""
+
+    def acquire(self):
+        sent_at, options = time.monotonic(), self.options
+        times = {"ttl": timedelta(seconds=options.ttl), "wait": timedelta(seconds=options.wait)}
+        named = {"name": options.name, "request_id": self.request_id, **times}
+        method, request = {
+            "once": (RECIPES.Once, recipes_pb2.OnceRequest(every=timedelta(seconds=WINDOW_S), retry=True, **named)),
+            "claim": (RECIPES.Claim, recipes_pb2.ClaimRequest(prefix=options.name.rpartition("/")[0] + "/", **times)),
+            "election": (RECIPES.Campaign, recipes_pb2.CampaignRequest(**named)),
+        }[options.kind]
+        response = call(method, request, options.wait)
+        grant, self._receipt = response.grant, getattr(response, "receipt", "")
+        self.token, self._grant = grant.token, types_pb2.GrantRef(lock_id=grant.lock_id)
+        self.extend(sent_at + seconds(grant.expires_in))
+
+    def finish(self):
+        if self._receipt:
+            call(RECIPES.Done, recipes_pb2.DoneRequest(receipt=self._receipt))
+        else:
+            self.release()
 
 
 class KeptAlive(SessionLease):
@@ -131,4 +164,7 @@ class Attached(KeptAlive):
 
 
 if __name__ == "__main__":
-    main({"renew": Renewed, "keepalive": KeptAlive, "attach": Attached})
+    main(
+        {"renew": Renewed, "tree": Renewed, "keepalive": KeptAlive, "attach": Attached}
+        | dict.fromkeys(("once", "claim", "election"), Recipe)
+    )

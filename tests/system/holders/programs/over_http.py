@@ -9,7 +9,7 @@ import socket
 import time
 from http.client import HTTPConnection, HTTPException
 
-from tests.system.holders.programs.lease import CALL_S, RENEW_S, Lease, Refused, SessionLease, TryAgain, main
+from tests.system.holders.programs.lease import CALL_S, RENEW_S, WINDOW_S, Lease, Refused, SessionLease, TryAgain, main
 
 DELIVERY_S = 1.0
 """How long an event may be under way. A hold that hanging up releases is safe only if there is such a bound."""
@@ -50,14 +50,42 @@ def acquire_request(options, **fields):
     return {"name": options.name, "wait_ms": options.wait * 1000, "steal": options.steal, **fields}
 
 
-class Renewed(Lease):
-    """``/v1/acquire``, ``/v1/renew`` and ``/v1/release``."""
+def request_of(options):
+    """Return the path and the body of the request that acquires the lock."""
+    times = {"ttl_ms": options.ttl * 1000, "wait_ms": options.wait * 1000}
+    match options.kind.removesuffix("_resumable"):
+        case "once":
+            return "/v1/once", {"name": options.name, "every_ms": round(WINDOW_S * 1000), "retry": True, **times}
+        case "claim":
+            return "/v1/claim", {"prefix": options.name.rpartition("/")[0] + "/", **times}
+        case "election":
+            return "/v1/campaign", {"name": options.name, **times}
+        case kind:
+            return "/v1/acquire", acquire_request(options, tree=kind == "tree", **times)
+
+
+class Granted(Lease):
+    """A lock whose grant is an ordinary response."""
+
+    def take(self, **fields):
+        sent_at, (path, request) = time.monotonic(), request_of(self.options)
+        grant = call(path, request | fields, self.request_id, wait_s=self.options.wait)
+        self.token, self._receipt = grant["token"], grant.get("receipt")
+        self.extend(sent_at + grant["expires_in_ms"] / 1000)
+        return grant
+
+    def finish(self):
+        if self._receipt:
+            call("/v1/done", {"receipt": self._receipt}, f"done-{self.request_id}")
+        else:
+            self.release()
+
+
+class Renewed(Granted):
+    """``/v1/acquire`` or a recipe, with ``/v1/renew`` and ``/v1/release``."""
 
     def acquire(self):
-        sent_at, request = time.monotonic(), acquire_request(self.options, ttl_ms=self.options.ttl * 1000)
-        grant = call("/v1/acquire", request, self.request_id, wait_s=self.options.wait)
-        self.token, self._lock_id = grant["token"], grant["lock_id"]
-        self.extend(sent_at + grant["expires_in_ms"] / 1000)
+        self._lock_id = self.take()["lock_id"]
 
     def keep(self):
         sent_at = time.monotonic()
@@ -184,5 +212,17 @@ class Resumable(Lease):
         call("/v1/release", self._proof)
 
 
+class ResumedRecipe(Granted, Resumable):
+    """A recipe's grant that ``/v1/hold/resume`` renews."""
+
+    def acquire(self):
+        grant = self.take(resumable=True)
+        self._stream, self._proof = None, {"lock_id": grant["lock_id"], "secret": grant["secret"]}
+
+
 if __name__ == "__main__":
-    main({"renew": Renewed, "session": Session, "hang_up": HangUp, "resumable": Resumable})
+    main(
+        {"session": Session, "hang_up": HangUp, "resumable": Resumable}
+        | dict.fromkeys(("renew", "once", "claim", "election", "tree"), Renewed)
+        | dict.fromkeys(("once_resumable", "claim_resumable", "election_resumable"), ResumedRecipe)
+    )

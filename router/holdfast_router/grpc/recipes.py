@@ -1,0 +1,108 @@
+"""RecipeService. Each RPC is translated into one call to ``operations``."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Callable
+from contextlib import aclosing
+from typing import Any
+
+from google.protobuf.timestamp_pb2 import Timestamp
+from msgspec.structs import replace
+
+from holdfast.protocol.metadata import metadata_bytes
+from holdfast.v1 import recipes_pb2 as pb
+
+from ..operations import Caller, Operations
+from ..operations import recipe_requests as op
+from .calls import request_of
+from .translation import checked, grant_of, milliseconds
+
+
+class RecipeService:
+    DESCRIPTOR = pb.DESCRIPTOR.services_by_name["RecipeService"]
+
+    def __init__(self, operations: Operations) -> None:
+        self._operations = operations
+
+    @property
+    def methods(self) -> dict[str, Callable[..., Any]]:
+        return {
+            "Once": self.once,
+            "Offer": self.offer,
+            "Withdraw": self.withdraw,
+            "Claim": self.claim,
+            "Done": self.done,
+            "Campaign": self.campaign,
+            "Proclaim": self.proclaim,
+            "GetElection": self.get_election,
+            "Observe": self.observe,
+            "PassGate": self.pass_gate,
+        }
+
+    async def once(self, caller: Caller, message: pb.OnceRequest) -> pb.OnceResponse:
+        asked = checked(
+            op.Once, name=message.name, timezone=message.timezone, retry=message.retry, metadata=message.metadata,
+            **_durations(message, "every", "offset", "tolerance", "ttl", "wait"),
+        )  # fmt: skip
+        run = await self._operations.once(replace(caller, request=request_of(caller, message.request_id)), asked)
+        window = Timestamp()
+        window.FromMilliseconds(run.window_ms)
+        return pb.OnceResponse(grant=grant_of(run), window=window, receipt=run.receipt)
+
+    async def offer(self, caller: Caller, message: pb.OfferRequest) -> pb.OfferResponse:
+        offered = await self._operations.offer(caller, checked(op.Offer, names=list(message.names)))
+        return pb.OfferResponse(count=offered.count)
+
+    async def withdraw(self, caller: Caller, message: pb.WithdrawRequest) -> pb.WithdrawResponse:
+        withdrawn = await self._operations.withdraw(caller, checked(op.Withdraw, names=list(message.names)))
+        return pb.WithdrawResponse(count=withdrawn.count)
+
+    async def claim(self, caller: Caller, message: pb.ClaimRequest) -> pb.ClaimResponse:
+        asked = checked(
+            op.Claim, prefix=message.prefix or None, names=list(message.names) or None, metadata=message.metadata,
+            **_durations(message, "ttl", "wait", "lock_delay"),
+        )  # fmt: skip
+        claimed = await self._operations.claim(caller, asked)
+        return pb.ClaimResponse(grant=grant_of(claimed), receipt=claimed.receipt)
+
+    async def done(self, caller: Caller, message: pb.DoneRequest) -> pb.DoneResponse:
+        await self._operations.finish(caller, checked(op.Finish, receipt=message.receipt))
+        return pb.DoneResponse()
+
+    async def campaign(self, caller: Caller, message: pb.CampaignRequest) -> pb.CampaignResponse:
+        asked = checked(op.Campaign, name=message.name, value=message.value, **_durations(message, "ttl", "wait"))
+        named = replace(caller, request=request_of(caller, message.request_id))
+        return pb.CampaignResponse(grant=grant_of(await self._operations.campaign(named, asked)))
+
+    async def proclaim(self, caller: Caller, message: pb.ProclaimRequest) -> pb.ProclaimResponse:
+        grant = message.grant
+        asked = checked(op.Proclaim, name=grant.name, token=grant.token, lock_id=grant.lock_id, value=message.value)
+        await self._operations.proclaim(caller, asked)
+        return pb.ProclaimResponse()
+
+    async def get_election(self, caller: Caller, message: pb.GetElectionRequest) -> pb.GetElectionResponse:
+        state = await self._operations.election(caller, checked(op.GetElection, name=message.name))
+        return pb.GetElectionResponse(leader=_leader_of(state), candidates=map(_value_of, state.candidates))
+
+    async def observe(self, caller: Caller, message: pb.ObserveRequest) -> AsyncIterator[pb.ObserveResponse]:
+        async with aclosing(await self._operations.observe(caller, checked(op.Observe, name=message.name))) as leaders:
+            async for observed in leaders:
+                yield pb.ObserveResponse(leader=_leader_of(observed))
+
+    async def pass_gate(self, caller: Caller, message: pb.PassGateRequest) -> pb.PassGateResponse:
+        asked = checked(op.PassGate, name=message.name, token=message.token, **_durations(message, "keep"))
+        await self._operations.gate(caller, asked)
+        return pb.PassGateResponse()
+
+
+def _durations(message: Any, *fields: str) -> dict[str, int | None]:
+    return {f"{field}_ms": milliseconds(getattr(message, field), given=message.HasField(field)) for field in fields}
+
+
+def _value_of(candidate: op.Candidate) -> bytes:
+    return metadata_bytes(candidate.value, candidate.value_base64)
+
+
+def _leader_of(observed: op.Observed) -> pb.Leader | None:
+    leader = observed.leader
+    return None if leader is None else pb.Leader(value=_value_of(leader), token=leader.token)

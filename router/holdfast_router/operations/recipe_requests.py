@@ -1,0 +1,216 @@
+"""The request and response types of the recipes. Like those in ``requests``, they generate the OpenAPI schemas."""
+
+from __future__ import annotations
+
+from datetime import timedelta
+from typing import Annotated, Final
+
+from msgspec import Meta
+
+from holdfast._steps.gate import GATE_KEPT
+from holdfast._util.arguments import EVERY_S_MAX, EVERY_S_MIN
+from holdfast.protocol.limits import CLAIM_NAMES_MAX, MARK_TTL_MS_MAX, METADATA_BYTES_MAX, NAME_BYTES_MAX, TOKEN_MAX
+
+from .requests import (
+    BATCH_OPERATIONS_MAX,
+    TTL_MS,
+    Asked,
+    Grant,
+    LockDelay,
+    LockIdText,
+    Metadata,
+    Name,
+    Token,
+    Told,
+    Ttl,
+    Wait,
+)
+
+LEADER_TTL_MS: Final = 10_000
+_EVERY_MS_MAX: Final = EVERY_S_MAX * 1000
+
+Value = Annotated[
+    str, Meta(max_length=METADATA_BYTES_MAX, description="Up to 1 KiB of text for observers, such as an address.",
+              examples=["10.0.0.1:80"]),
+]  # fmt: skip
+ReceiptText = Annotated[
+    str, Meta(max_length=2048, description="The opaque value that `/v1/done` takes when the work has succeeded.")
+]
+Names = Annotated[list[Name], Meta(min_length=1, max_length=BATCH_OPERATIONS_MAX)]
+
+
+class RecipeAcquire(Asked, frozen=True, kw_only=True):
+    """The base class of the requests that return a grant."""
+
+    ttl_ms: Ttl = TTL_MS
+    wait_ms: Wait = 0
+    resumable: Annotated[
+        bool, Meta(description="Return a `secret`, with which `/v1/hold/resume` renews the lock. A release without the"
+                   " secret then waits for the holder. The secret is empty if the cluster is below level 5."),
+    ] = False  # fmt: skip
+
+
+class RecipeGrant(Grant, frozen=True, kw_only=True):
+    """A lock that a recipe has acquired. Renew, check and release it like any other grant."""
+
+    secret: Annotated[str, Meta(description="The secret of a resumable grant, otherwise empty.")] = ""
+
+
+# Jobs and claims.
+
+
+class Once(RecipeAcquire, frozen=True, kw_only=True):
+    """Start a job, unless it is running or has already run in the current time window. Windows follow the router's
+    clock. Run the job only if the response is a grant, and send its `receipt` to `/v1/done` when it has succeeded."""
+
+    name: Name
+    every_ms: Annotated[
+        int, Meta(ge=round(EVERY_S_MIN * 1000), le=_EVERY_MS_MAX, description="The length of a window in milliseconds.")
+    ]
+    timezone: Annotated[
+        str, Meta(max_length=64, pattern=r"^([A-Za-z][A-Za-z0-9_+-]*(/[A-Za-z][A-Za-z0-9_+-]*)*)?$",
+                  description="The time zone to which windows are aligned. The default is UTC.",
+                  examples=["Europe/Berlin"]),
+    ] = ""  # fmt: skip
+    offset_ms: Annotated[
+        int, Meta(ge=0, le=_EVERY_MS_MAX, description="How long after midnight or the top of the hour a window starts."
+                  " It must be less than `every_ms`."),
+    ] = 0  # fmt: skip
+    tolerance_ms: Annotated[
+        int, Meta(ge=0, le=_EVERY_MS_MAX // 2, description="How early a request can be and still count toward the"
+                  " upcoming window. It must be at most half of `every_ms`."),
+    ] = 0  # fmt: skip
+    retry: Annotated[
+        bool, Meta(description="Use up the window only when `/v1/done` records a success, so that a failed job runs"
+                   " again. By default, the window is used up when the job starts."),
+    ] = False  # fmt: skip
+    metadata: Metadata = ""
+
+
+class Run(RecipeGrant, frozen=True, kw_only=True):
+    """The permission to run a job."""
+
+    window_ms: Annotated[int, Meta(description="The start of the run's window, in milliseconds of Unix time.")]
+    receipt: ReceiptText
+
+
+class Offer(Asked, frozen=True, kw_only=True):
+    """Offer names to workers. Each name needs a `/` or `:`, and stays offered until its work is done or it is
+    withdrawn. Each name counts as one operation. After an error, it is safe to offer all the names again."""
+
+    names: Names
+
+
+class Withdraw(Asked, frozen=True, kw_only=True):
+    """Withdraw offers. A worker that has already claimed one of the names keeps its lock."""
+
+    names: Names
+
+
+class Counted(Told, frozen=True, kw_only=True):
+    count: Annotated[int, Meta(description="The number of names that were newly offered, or that were withdrawn.")]
+
+
+class Claim(RecipeAcquire, frozen=True, kw_only=True):
+    """Acquire any one of the names that are offered under `prefix`, or any one of `names`. Pass exactly one of the two.
+    Send the `receipt` to `/v1/done` when the work has succeeded. If you only release the name, it is offered again."""
+
+    prefix: Annotated[
+        str, Meta(max_length=NAME_BYTES_MAX, description="The prefix of the offers. It must end with `/` or `:`.",
+                  examples=["orders/"]),
+    ] | None = None  # fmt: skip
+    names: Annotated[
+        list[Name],
+        Meta(min_length=1, max_length=CLAIM_NAMES_MAX, description="The candidates. They do not need to be offered."),
+    ] | None = None  # fmt: skip
+    metadata: Metadata = ""
+    lock_delay_ms: LockDelay = 0
+
+
+class Claimed(RecipeGrant, frozen=True, kw_only=True):
+    """The lock on the name that was claimed."""
+
+    receipt: ReceiptText
+
+
+class Finish(Asked, frozen=True, kw_only=True):
+    """Record that a job or a claimed name is done, and release its lock, in one step. After an error, the work may run
+    again."""
+
+    receipt: ReceiptText
+
+
+# Elections.
+
+
+class Campaign(RecipeAcquire, frozen=True, kw_only=True):
+    """Wait to become the leader of an election. The leader renews its grant, and resigns by releasing it."""
+
+    name: Name
+    value: Value = ""
+    ttl_ms: Ttl = LEADER_TTL_MS
+
+
+class Proclaim(Asked, frozen=True, kw_only=True):
+    """Change the leader's value without a new election. Identify the grant by ``lock_id`` or by ``name`` and
+    ``token``."""
+
+    value: Value
+    name: Annotated[str, Meta(max_length=NAME_BYTES_MAX)] = ""
+    token: Annotated[int, Meta(ge=0, le=TOKEN_MAX)] = 0
+    lock_id: LockIdText = ""
+
+
+class GetElection(Asked, frozen=True, kw_only=True):
+    """Get the leader of an election and its waiting candidates."""
+
+    name: Name
+
+
+class Observe(Asked, frozen=True, kw_only=True):
+    """Follow the leader of an election."""
+
+    name: Name
+
+
+class Candidate(Told, frozen=True, kw_only=True):
+    value: str
+    value_base64: Annotated[str, Meta(description="The value in base64, if it is not valid UTF-8.")]
+
+
+class Leader(Candidate, frozen=True, kw_only=True):
+    token: Annotated[int, Meta(description="The fencing token of the term. Every later leader has a higher one.")]
+
+
+class Observed(Told, frozen=True, kw_only=True):
+    """The leader of an election, or null while there is none."""
+
+    leader: Leader | None
+
+
+class ElectionState(Observed, frozen=True, kw_only=True):
+    """The leader, or null, and the first 256 waiting candidates in the order in which they will lead. The two are read
+    one after the other."""
+
+    candidates: list[Candidate]
+
+
+# Gates.
+
+
+class PassGate(Asked, frozen=True, kw_only=True):
+    """Present a fencing token to the gate of a resource. The gate accepts it unless it has accepted a higher one. Act
+    only after a success. Every retry is checked again, whatever its Idempotency-Key."""
+
+    name: Name
+    token: Token
+    keep_ms: Annotated[
+        int, Meta(ge=0, le=MARK_TTL_MS_MAX, description="The time for which the gate remembers the token, in"
+                  " milliseconds. It lasts at least 1 s. With 0, it never expires."),
+    ] = GATE_KEPT // timedelta(milliseconds=1)  # fmt: skip
+
+
+def can_be_taken_back(asked: object) -> bool:
+    """Return whether cancelling a recipe's request certainly leaves no effect. A job without ``retry`` may have used up
+    its window."""
+    return asked.retry if isinstance(asked, Once) else isinstance(asked, RecipeAcquire)
