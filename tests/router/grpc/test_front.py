@@ -126,7 +126,7 @@ async def test_every_error_maps_to_its_status_and_reason(front: StubServer, near
     for kind, problem in PROBLEMS.items():
         error = kind.__new__(kind)
         Exception.__init__(error, "so it is")
-        vars(error).update(retry_after_ms=0, quota="", limit=0, which="")
+        vars(error).update(retry_after_ms=0, quota="", limit=0, which="", running=False, newest=0)
         front.failing.error = error
         answer = await refused(api.acquire("a"))
         assert answer.status == grpc.StatusCode[problem.grpc]
