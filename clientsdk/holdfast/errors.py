@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import contextmanager
 from copy import copy
+from typing import Self
 
 from holdfast.protocol.errors import (
     BadMessage,
@@ -29,6 +30,7 @@ from holdfast.protocol.errors import (
     WrongCluster,
 )
 from holdfast.protocol.frames import Reason
+from holdfast.protocol.process_info import ProcessInfo
 
 __all__ = [
     "AlreadyHeld",
@@ -36,6 +38,7 @@ __all__ = [
     "CapacityMismatch",
     "ClientClosed",
     "Conflict",
+    "Deadlock",
     "Forbidden",
     "HoldfastError",
     "InvalidArgument",
@@ -106,12 +109,42 @@ class LockTimeout(Rejected, TimeoutError):
     Attributes:
         name: The lock name.
         wait_s: The time limit in seconds, or ``None`` if the caller had set none.
+        holder: The process of the lock's oldest holder when the wait ended, or ``None`` if it is unknown or withheld.
+        holder_token: The fencing token of that holder, or 0 if the service did not report a holder.
+        holder_count: The number of holders, or 0 if the service did not report a holder.
+        held_by_caller: Whether the calling thread or task holds the lock itself.
     """
+
+    holder: ProcessInfo | None = None
+    holder_token = 0
+    holder_count = 0
+    held_by_caller = False
 
     def __init__(self, name: str, wait_s: float | None) -> None:
         super().__init__(f"lock {name!r} was not acquired{'' if wait_s is None else f' within {wait_s:g} s'}")
         self.name = name
         self.wait_s = wait_s
+
+    def held_by(self, token: int, count: int, process: ProcessInfo | None, address: str) -> Self:
+        """Name the lock's oldest holder, and return this error.
+
+        :meta private:
+        """
+        self.holder, self.holder_token, self.holder_count = process, token, count
+        who = process or (f"a client at {address}" if address else "another client")
+        others = f" and {count - 1} more" if count > 1 else ""
+        self.args = (f"{self}: it is held by {who}{others}",)
+        return self
+
+    def after(self, wait_s: float | None) -> LockTimeout:
+        """Return a copy for a longer wait, of which this one was the last part.
+
+        :meta private:
+        """
+        error = LockTimeout(self.name, wait_s)
+        error.args = (str(error) + str(self).removeprefix(str(LockTimeout(self.name, self.wait_s))),)
+        vars(error).update(vars(self), wait_s=wait_s)
+        return error
 
 
 class NotDue(LockTimeout):
@@ -126,6 +159,23 @@ class NotDue(LockTimeout):
         super().__init__(name, 0)
         self.args = (f"job {name!r} {'is running elsewhere' if running else 'was already started in this window'}",)
         self.running = running
+
+
+class Deadlock(Rejected):
+    """The caller was part of a deadlock, and its acquire was cancelled to end it.
+
+    This is raised only with ``on_deadlock="raise"``. The caller still holds its other locks, and must release them
+    before it tries again.
+
+    Attributes:
+        name: The name of the lock that the caller waited for.
+        names: The names of the locks that the tasks or threads of the cycle waited for.
+    """
+
+    def __init__(self, name: str, names: tuple[str, ...] = (), text: str = "") -> None:
+        super().__init__(f"lock {name!r} was not acquired because of a deadlock{': ' + text if text else ''}")
+        self.name = name
+        self.names = names
 
 
 class NotHeld(Rejected):

@@ -18,6 +18,7 @@ from holdfast._transport.reporting import add_reporter, check_telemetry
 from holdfast._transport.url import is_held_by_agent, service_of, warn_of_unknown_variables
 from holdfast._util.arguments import Seconds, timeout_s_of
 from holdfast.errors import InvalidArgument
+from holdfast.protocol.process_info import ProcessInfo
 from holdfast.protocol.tls import Trust
 
 # isort: split
@@ -88,6 +89,7 @@ def connect(
     lazy: bool = False,
     telemetry: Telemetry | bool = True,
     held_by: Literal["client", "agent"] | None = None,
+    process: ProcessInfo | Literal[False] | None = None,
 ) -> Connecting:
     """Connect to the lock service with asyncio.
 
@@ -110,6 +112,9 @@ def connect(
         held_by: With ``"agent"``, the agent in the URL holds the client's ordinary locks. It grants reused names
             locally, and releases the locks at once if the process is killed. Without an agent in the URL, this has no
             effect. The default is ``HOLDFAST_HELD_BY``, or else ``"client"``.
+        process: The host, process id and program that others see for this client's locks and sessions. Pass a
+            :class:`holdfast.ProcessInfo` to replace them, or ``False`` to withhold them. The default is this process,
+            as changed by ``HOLDFAST_PROCESS``.
 
     Returns:
         An awaitable and asynchronous context manager that gives the :class:`Client`.
@@ -122,8 +127,9 @@ def connect(
     """
     check_telemetry(telemetry)
     wants_agent = is_held_by_agent(held_by)
-    origin = Origin(partial(way_to_service, url, api_key, timeout, tls), timeout_s_of(timeout), telemetry)
+    origin = Origin(partial(way_to_service, url, api_key, timeout, tls), timeout_s_of(timeout), telemetry, process)
     link = LinkWithAgent(*origin.way) if wants_agent and origin.way[0].agent else Link(*origin.way)
+    link.describe(origin.process())
     add_reporter(link, telemetry)
     connecting = Connecting(link, lazy=lazy)
     origin.register(connecting._client, link)

@@ -71,9 +71,9 @@ class Campaigning(Recipe):
                 await link.ready(limit.left_ms / 1000 or inf)
                 await self._take_by_name(limit)
                 return
-            except LockTimeout:
+            except LockTimeout as error:
                 if limit.seconds is not None:
-                    raise LockTimeout(self._name, limit.seconds) from None
+                    raise error.after(limit.seconds) from None
             except (Unavailable, LockLost) as error:
                 if limit.is_over:
                     raise

@@ -6,6 +6,7 @@ import contextlib
 import sys
 import threading
 import weakref
+from collections.abc import Callable
 from functools import partial
 from math import inf
 from typing import TYPE_CHECKING, Any, Final
@@ -38,7 +39,13 @@ class AgentProcess(ProcessClient):
     """Holds locks through the agent. While the agent is down, it falls back to a router if the URL names one."""
 
     def __init__(
-        self, address: Address, api_key: str, timeout_s: float, service: ProcessClient, telemetry: Telemetry | bool
+        self,
+        address: Address,
+        api_key: str,
+        timeout_s: float,
+        service: ProcessClient,
+        telemetry: Telemetry | bool,
+        process: Callable[[], bytes],
     ) -> None:
         self._service = service
         self._agent: AgentLink | None = None
@@ -49,6 +56,7 @@ class AgentProcess(ProcessClient):
             link = self._agent
             if link is None or link.core.closed:
                 link = self._agent = AgentLink(address, api_key, timeout_s, service, telemetry)
+                link.core.pool.describe(process())
                 # This finalizer only keeps the link alive. Otherwise the garbage collector would close its sockets
                 # before __del__ runs.
                 weakref.finalize(self, id, link)

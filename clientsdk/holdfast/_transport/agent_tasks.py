@@ -278,6 +278,10 @@ class LinkWithAgent(Link):
         self.agent = AgentTasks(self, address, api_key, timeout_s)
         super().__init__(address, api_key, timeout_s, tls)
 
+    def describe(self, process: bytes) -> None:
+        super().describe(process)
+        self.agent.core.pool.describe(process)
+
     def advance(self) -> None:
         super().advance()
         if self.agent.core.has_jumped:

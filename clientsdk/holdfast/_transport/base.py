@@ -34,7 +34,7 @@ from holdfast.errors import (
 )
 from holdfast.protocol.frames import Kind, Options, encode
 from holdfast.protocol.limits import PROTOCOL_VERSION
-from holdfast.protocol.messages import Hello, Msg, Role, Welcome, decode_refusal, decode_welcome
+from holdfast.protocol.messages import Hello, Msg, Role, Welcome, decode_refusal, decode_welcome, describing
 from holdfast.protocol.tls import ClientTls, trust_of
 
 if TYPE_CHECKING:
@@ -128,6 +128,11 @@ class Connector:
     successor: Callable[[], Connector] | None = None
     """A function that returns the asyncio client's current transport. It is set when the test kit restarts the
     client."""
+
+    def describe(self, process: bytes) -> None:
+        """Set the packed description of the client's process. Call this before connecting."""
+        self.core.process = process
+        self._hello = describing(self._hello, process)
 
     def latest(self) -> Connector:
         """Return this transport, or the one that has replaced it."""

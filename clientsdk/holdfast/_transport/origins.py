@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import os
 import weakref
 from collections.abc import Callable
 from itertools import count
 from typing import TYPE_CHECKING, Any, ClassVar, Final, Literal, Protocol
 
 from holdfast._transport.url import Address
+from holdfast.protocol.process_info import ProcessInfo, local_process
 from holdfast.protocol.tls import ClientTls, Trust, trust_of
 
 from . import confinement
@@ -36,8 +38,16 @@ class Origin:
     kit: ClassVar[Kit | None] = None
     """The test kit, or None if this process has not used it yet."""
 
-    def __init__(self, resolve: Callable[[], Way], timeout_s: float, telemetry: Telemetry | bool) -> None:
+    def __init__(
+        self,
+        resolve: Callable[[], Way],
+        timeout_s: float,
+        telemetry: Telemetry | bool,
+        process: ProcessInfo | bool | None,
+    ) -> None:
         """Record a call. ``resolve`` returns the connection settings from the call's arguments and the environment."""
+        self._process, self._pid = process, os.getpid()
+        self._packed = local_process(process).pack()
         kit = Origin.kit
         self.way = confined(resolve(), confinement.current()) if kit is None else kit.way_of(resolve, timeout_s)
         if kit is None and self.way[0].tls:
@@ -51,6 +61,12 @@ class Origin:
         """Whether ``connect`` returns without connecting, because no test has chosen a cluster for the client yet."""
         self.placement: Any = None
         """The state that the test kit keeps for this client."""
+
+    def process(self) -> bytes:
+        """Return the packed description of the calling process, which may be a child of the one that connected."""
+        if self._pid != os.getpid():
+            self._packed, self._pid = local_process(self._process).pack(), os.getpid()
+        return self._packed
 
     def register(self, *parts: Any) -> None:
         """Record the objects that the kit restarts: an asyncio client and its link, or the ``ProcessClient``

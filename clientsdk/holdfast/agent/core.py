@@ -300,6 +300,7 @@ class Process(Holder):
             self.hands_over,
             self._reconnects,
             self._hears_throttling,
+            self.process_info,
         )
 
     def resume(self, saved: SavedProcess, outlets: list[Outlet], upstreams: Sequence[Upstream] = ()) -> None:
@@ -309,6 +310,7 @@ class Process(Holder):
         self._cancelled = dict.fromkeys(saved.cancelled)
         self.deserted_ms, self.hands_over, self._reconnects = saved.deserted_ms, saved.hands_over, saved.reconnects
         self._hears_throttling = saved.throttling
+        self.describe(saved.process_info)
         for own in saved.own:
             lock = OwnLock.resume(self, self.upstream if own.key is None else upstreams[own.key], own, outlets)
             if lock.token:

@@ -8,20 +8,24 @@ from __future__ import annotations
 from functools import partial
 from math import inf
 from typing import Any, Final
+from zlib import crc32
+
+from msgspec.structs import replace
 
 from holdfast.core.call import Call, LeaseAnswer, LeaseCall, Nobody
 from holdfast.core.confirmations import CONFIRMED_MS
 from holdfast.core.delegated import DelegatedHold
-from holdfast.core.lease import RENEWALS_PER_TTL
+from holdfast.core.lease import RENEWALS_PER_TTL, GroupClient
 from holdfast.core.lock import HELD, LOST
 from holdfast.core.refusals import refusal
 from holdfast.core.runtime import RETRY_MS_MAX, Waiter
 from holdfast.core.trace import TraceContext
 from holdfast.errors import LockLost
 from holdfast.protocol.agent import Acquire, AgentMsg, ClaimedHold, Lost
-from holdfast.protocol.frames import LEFT, SDK_HELD, Kind, Options, Reason, Status, encode
-from holdfast.protocol.levels import DELEGATING
+from holdfast.protocol.frames import LEFT, PROCESS_SHIFT, SDK_HELD, Kind, Options, Reason, Status, encode
+from holdfast.protocol.levels import DELEGATING, HARDENED
 from holdfast.protocol.limits import DELEGATED_TTL_MS_MAX, ENDED_REASON_MS
+from holdfast.protocol.process_info import unpack_process
 
 from .idle import UNRENEWED_SHARE
 from .key_client import DEFAULTS, Outlet, Reply, Settings, Upstream
@@ -35,6 +39,8 @@ DETACHED_MS: Final = 600_000.0
 
 A daemon does this when it closes its inherited descriptors.
 """
+DESCRIBED_MS: Final = 10_000.0
+"""How long the agent relies on a group to remember the description of a process. A group keeps only the latest ones."""
 
 
 class _Nowhere:
@@ -64,6 +70,30 @@ class Holder:
         self.hands_over = False
         """Whether the process has promised to send HAND_OVER before it exits. An exit without that message is then a
         crash."""
+        self.process_info = b""
+        """The packed description that the process has sent."""
+        self._number = 0
+        self._described: dict[GroupClient, tuple[int, float]] = {}
+        """For each group that knows the description, the agent's client number there and when to send it again."""
+
+    def describe(self, packed: bytes) -> None:
+        info = unpack_process(packed)
+        self.process_info = b"" if info is None else info.pack()
+        self._number = (crc32(self.process_info) >> 1 or 1) << PROCESS_SHIFT
+
+    def attribute(self, hold: DelegatedHold) -> None:
+        """Make an acquire name this process. It carries only a number if the group already knows the description."""
+        group = hold.core.group_of(hold.name)
+        hold.process = self.process_info
+        if group.level >= HARDENED:
+            hold.process_number = self._number
+            known = self._described.get(group)
+            if known is None or known[0] != group.writes.client or known[1] < hold.core.now_ms:
+                hold.options = replace(hold.options or Options(), change=self.process_info)
+
+    def note_grant(self, hold: DelegatedHold) -> None:
+        if hold.options is not None and hold.options.change:
+            self._described[hold.group] = (hold.group.writes.client, hold.core.now_ms + DESCRIBED_MS)
 
 
 class HeldLock:
@@ -275,6 +305,8 @@ class OwnLock(HeldLock):
         )  # fmt: skip
         lock = process.asked[asked.id] = OwnLock(process, asked, reply, hold)
         hold.trace = reply.trace
+        if process.process_info and upstream.core.ready:
+            process.attribute(hold)
         hold.acquire(lock, lock)
 
     def _take_over(self, asked: Acquire) -> None:
@@ -284,6 +316,7 @@ class OwnLock(HeldLock):
         self.token = hold.grant_next()
         hold.listen(self)
         hold.options, hold.metadata = asked.options, asked.options.metadata if asked.options is not None else b""
+        hold.process = process.process_info
         process.held[self.name, self.token] = self
         self.upstream.granted += 1
         self.upstream.granted_here += 1
@@ -313,6 +346,7 @@ class OwnLock(HeldLock):
     def set_result(self, result: object, /) -> None:
         process, self.token = self.process, self.hold.token
         self._is_answered()
+        process.note_grant(self.hold)
         self.upstream.idle.confirm_with_group(self.hold)
         self.upstream.granted += 1
         process.held[self.name, self.token] = self
@@ -488,6 +522,7 @@ class OwnLock(HeldLock):
             upstream.idle.asks(hold.name)
         lock.token, lock.alive_ms, lock.told_ms = hold.token, saved.alive_ms, saved.told_ms
         lock.is_silent = saved.renews and not hold.renews
+        lock.hold.process = process.process_info
         lock.hold.resume(hold, lock, lock)
         upstream.idle.confirm_with_group(lock.hold)
         if hold.reason:
@@ -560,7 +595,7 @@ class AdoptedLock(HeldLock):
         if not self.is_confirmed and core.group_of(self.name).level >= DELEGATING:
             # Settle the lock first. If it was delegated, the service does not know yet which token is in use. If the
             # previous agent left it to the process, no other client relies on it, and a release frees it at once.
-            options = Options(metadata=self._metadata)
+            options = Options(metadata=self._metadata, change=self.process.process_info)
             Call(core, Nobody(), int(Kind.SETTLE), self.name, self.token, options, lease=SDK_HELD)
         extending = _Extending(self, core.clock())
         LeaseCall(core, extending, int(Kind.RENEW), self.name, self.token, ttl_ms=self._ttl_ms, trace=trace)

@@ -60,6 +60,7 @@ class SavedProcess(Struct, array_like=True):
     hands_over: bool = False
     reconnects: bool = False
     throttling: bool = False
+    process_info: bytes = b""
 
 
 class SavedConnection(Struct, array_like=True):

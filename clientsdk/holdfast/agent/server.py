@@ -403,6 +403,7 @@ class AgentServer:
             if door.is_gone or self.is_closing:
                 return
             process = self._process(door, hello, link)
+            process.describe(hello.process)
         except HoldfastError as error:
             self._expect_use(hello.key)
             door.refuse(request, error)

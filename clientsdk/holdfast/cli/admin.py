@@ -12,7 +12,7 @@ import typer
 import holdfast.admin
 from holdfast._util.throttling import when_admitted
 from holdfast.errors import Forbidden
-from holdfast.protocol.administration import HolderDetail, SessionDetail, WaiterDetail
+from holdfast.protocol.administration import HolderDetail, PastHoldDetail, SessionDetail, WaiterDetail
 from holdfast.protocol.metadata import metadata_bytes
 
 from . import credentials
@@ -70,7 +70,7 @@ def collect(operation: Callable[[holdfast.admin.Admin], AsyncIterator[T]], at_mo
     return ask(all_of)
 
 
-def owner_of(detail: HolderDetail | WaiterDetail | SessionDetail) -> str:
+def owner_of(detail: HolderDetail | WaiterDetail | PastHoldDetail | SessionDetail) -> str:
     """Return the metadata for the "owner" column of a table."""
     return printable(metadata_bytes(detail.metadata, detail.metadata_base64))
 
@@ -78,15 +78,23 @@ def owner_of(detail: HolderDetail | WaiterDetail | SessionDetail) -> str:
 @sessions.command(name="list")
 def list_sessions(tenant: Tenant = "", as_json: Json = False) -> int:
     """List the sessions of a tenant, with one row for each group that a session has used."""
-    found = collect(lambda admin: admin.sessions(tenant))
+    found = sorted(collect(lambda admin: admin.sessions(tenant)), key=lambda each: (each.session, each.group))
     if as_json:
         print_json(found)
     else:
         rows = [
-            (each.session, each.group, f"{each.remaining_ms / 1000:.1f} s", each.held, each.waiting, owner_of(each))
+            (
+                each.session,
+                each.group,
+                f"{each.remaining_ms / 1000:.1f} s",
+                each.held,
+                each.waiting,
+                each.process or "",
+                owner_of(each),
+            )
             for each in found
         ]
-        print_rows(("session", "group", "remaining", "held", "waiting", "owner"), rows)
+        print_rows(("session", "group", "remaining", "held", "waiting", "process", "owner"), rows)
     return Exit.OK
 
 

@@ -28,7 +28,7 @@ from .output import Json, day, duration, print_json, print_rows, printable
 INTERVAL_S_MIN = 1.0
 """The shortest refresh interval. Every tenant is allowed at least one administrative request per second."""
 
-_CALLER = ("key", "key name", "address", "client")
+_CALLER = ("key", "key name", "address", "client", "process")
 _TOP = ("name", "waiters", "waits", "waited", "busy", "held for", "holder")
 
 
@@ -78,11 +78,12 @@ def history(
     )
     _section(
         "Last holders",
-        ("token", "mode", "ended", "waited", "held for", *_CALLER, "reason"),
+        ("token", "mode", "ended", "waited", "held for", *_CALLER, "owner", "reason"),
         [
             (
                 each.token, _mode(each), day(found.at_ms - each.ago_ms), duration(each.waited_ms),
-                duration(each.held_ms), *_caller(each), f"{each.reason}: {each.text}" if each.text else each.reason,
+                duration(each.held_ms), *_caller(each), owner_of(each),
+                f"{each.reason}: {each.text}" if each.text else each.reason,
             )
             for each in found.past
         ],
@@ -103,7 +104,7 @@ def _mode(each: HolderDetail | WaiterDetail | PastHoldDetail) -> str:
 
 
 def _caller(each: HolderDetail | WaiterDetail | PastHoldDetail) -> tuple[object, ...]:
-    return each.key or "-", each.key_name or "-", each.address or "-", each.client
+    return each.key or "-", each.key_name or "-", each.address or "-", each.client, each.process or "-"
 
 
 def top(
@@ -168,7 +169,8 @@ def _row(each: ContendedLock) -> tuple[object, ...]:
         first = lock.holders[0]
         more = f"(+{lock.holder_count - 1})" if lock.holder_count > 1 else ""
         held_for = duration(first.held_ms)
-        holder = " ".join(filter(None, (first.key_name or first.key, first.address, more, owner_of(first))))
+        words = (first.key_name or first.key, first.address, str(first.process or ""), more, owner_of(first))
+        holder = " ".join(filter(None, words))
     return lock.name, lock.waiters, each.waits, duration(each.waited_ms), each.busy, held_for, holder
 
 

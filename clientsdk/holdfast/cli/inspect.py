@@ -160,6 +160,7 @@ def _holder_info(detail: HolderDetail) -> holdfast.HolderInfo:
         tree=detail.tree,
         key=detail.key,
         address=detail.address,
+        process=detail.process,
     )
 
 
@@ -224,12 +225,12 @@ def _show(locks: list[holdfast.LockInfo], *, as_json: bool, sessions: bool = Fal
         marks = [", ".join(f"{mark.kind} {mark.value}" for mark in lock.marks)] if has_marks else []
         for holder in lock.holders:
             session = [holder.session or ""] if sessions else []
-            owner = (*session, printable(holder.metadata))
+            owner = (*session, holder.process or "", printable(holder.metadata))
             rows.append((lock.name, *_row(holder, lock.capacity), lock.waiters, *owner, *marks))
         if not lock.holders:
             state = f"closed for {lock.closed_for:.1f} s" if lock.closed_for else "free"
-            rows.append((lock.name, "-", state, "", "", lock.waiters, *([""] if sessions else []), "", *marks))
-    shown = [*(["session"] if sessions else []), "owner", *(["marks"] if has_marks else [])]
+            rows.append((lock.name, "-", state, "", "", lock.waiters, *([""] if sessions else []), "", "", *marks))
+    shown = [*(["session"] if sessions else []), "process", "owner", *(["marks"] if has_marks else [])]
     print_rows(("name", "token", "mode", "held for", "remaining", "waiters", *shown), rows)
 
 

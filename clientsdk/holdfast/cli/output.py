@@ -14,16 +14,20 @@ import warnings
 from collections.abc import Iterable, Sequence
 from itertools import zip_longest
 from pathlib import Path
-from typing import Annotated, Any
+from typing import Annotated, Any, Final
 
 import msgspec
 import typer
-from rich.cells import cell_len, set_cell_size
+from rich.cells import cell_len
 from rich.console import Console
 
 from holdfast.protocol.redact import without_secrets
 
 Json = Annotated[bool, typer.Option("--json", help="Print the full result as JSON.")]
+
+
+ALIGNED_CELLS_MAX: Final = 60
+"""The width up to which a cell widens its whole column. A wider cell shifts only the rest of its own row."""
 
 
 def prepare_output() -> None:
@@ -63,11 +67,22 @@ def print_rows(columns: Sequence[str], rows: Iterable[Sequence[Any]]) -> None:
     useless."""
     # This avoids rich's Table, which takes seconds for ten thousand rows.
     table = [[_shown(str(cell)) for cell in row] for row in (columns, *rows)]
-    widths = [max(map(cell_len, column)) for column in zip_longest(*table, fillvalue="")]
-    head, *lines = ("  ".join(map(set_cell_size, row, widths)).rstrip() for row in table)
+    widths = [_width_of(column) for column in zip_longest(*table, fillvalue="")]
+    head, *lines = ("  ".join(map(_padded, row, widths)).rstrip() for row in table)
     Console().out(head, style="bold", highlight=False)
     sys.stdout.writelines(f"{line}\n" for line in lines)
     sys.stdout.flush()
+
+
+def _width_of(column: Sequence[str]) -> int:
+    """Return the width of the widest cell, leaving out very wide cells unless most of the column is that wide."""
+    widths = sorted(map(cell_len, column))
+    limit = max(ALIGNED_CELLS_MAX, widths[(len(widths) - 1) // 2] * 5 // 4)
+    return max(width for width in widths if width <= limit)
+
+
+def _padded(cell: str, width: int) -> str:
+    return cell + " " * (width - cell_len(cell))
 
 
 def printable(text: str | bytes) -> str:

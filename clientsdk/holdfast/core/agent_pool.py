@@ -13,7 +13,7 @@ from typing import Any, Final, Protocol
 from holdfast.errors import HoldfastError, OutcomeUnknown, Unavailable
 from holdfast.protocol.agent import AgentMsg, Listen, Lost
 from holdfast.protocol.frames import encode
-from holdfast.protocol.messages import Msg, decode_welcome
+from holdfast.protocol.messages import Msg, decode_welcome, describing
 
 RETRY_MS: Final = 20.0
 RETRY_MS_MAX: Final = 250.0
@@ -143,6 +143,10 @@ class AgentPool:
         self.retries = True
         """Whether :meth:`connect` waits for an agent that is starting."""
         self.is_closed = False
+
+    def describe(self, process: bytes) -> None:
+        """Set the packed description of this process. Call this before the first request."""
+        self._hello = describing(self._hello, process)
 
     async def request(
         self,

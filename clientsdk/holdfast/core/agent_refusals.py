@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import msgspec
+
 from holdfast import errors
 from holdfast.errors import HoldfastError
 from holdfast.protocol.agent import LockRefusal
 from holdfast.protocol.frames import Reason
 from holdfast.protocol.messages import refusal_of
+from holdfast.protocol.process_info import ProcessInfo
 
 
 def lock_refusal_of(error: HoldfastError) -> LockRefusal:
@@ -30,4 +33,6 @@ def error_of(refusal: LockRefusal) -> HoldfastError:
         error.reason = Reason(refusal.details["reason"])  # type: ignore[attr-defined]
     if "names" in refusal.details:
         error.names = tuple(refusal.details["names"])  # type: ignore[attr-defined]
+    if refusal.details.get("holder"):
+        error.holder = msgspec.convert(refusal.details["holder"], ProcessInfo)  # type: ignore[attr-defined]
     return error

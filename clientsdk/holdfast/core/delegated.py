@@ -45,7 +45,7 @@ class DelegatedHold(Hold):
 
     __slots__ = (
         "_resumed_ms", "_settling", "_since_ms", "confirmations", "is_idle", "is_recalled", "last_token", "metadata",
-        "tokens",
+        "process", "process_number", "tokens",
     )  # fmt: skip
 
     def __init__(
@@ -72,6 +72,10 @@ class DelegatedHold(Hold):
         """The time of the last confirmation before a reload."""
         self.metadata = options.metadata if options is not None else b""
         """The current user's metadata. Other clients see it once the hold is settled."""
+        self.process = b""
+        """The packed description of the current user's process."""
+        self.process_number = 0
+        """The number by which the acquire refers to ``process``, shifted by ``PROCESS_SHIFT``, or 0."""
         self._since_ms = 0.0
         """The time at which the current user got the lock."""
         self._settling: _Settling | None = None
@@ -89,7 +93,9 @@ class DelegatedHold(Hold):
 
     @property
     def _mark(self) -> int:
-        return SDK_HELD + self.tokens if self.group.level >= DELEGATING else SDK_HELD
+        if self.group.level < DELEGATING:
+            return SDK_HELD
+        return SDK_HELD + self.tokens + self.process_number
 
     def answered(
         self, kind: int, status: int, token: int, deadline_ms: int, detail: Any, seq: int, sent_ms: float
@@ -248,7 +254,7 @@ class _Settling:
         """
         self._hold = hold
         self._core, self._name, self._token = hold.core, hold.name, hold.token
-        self._options = Options(metadata=hold.metadata) if hold.metadata else None
+        self._options = Options(metadata=hold.metadata, change=hold.process) if hold.metadata or hold.process else None
         self._mark = mark
         self._issue()
 

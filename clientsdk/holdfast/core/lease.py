@@ -15,11 +15,13 @@ from holdfast.protocol.frames import (
     HoldsView,
     Kind,
     OperationBatch,
+    Options,
     Reason,
     Status,
     decode_answers,
     encode,
 )
+from holdfast.protocol.levels import HARDENED
 from holdfast.protocol.messages import GroupRole, Msg, Refusal, Request
 
 from .batch import NOBODY
@@ -50,7 +52,6 @@ _OK = int(Status.OK)
 _CHANGED = int(Status.CHANGED)
 _MOVED = int(Status.MOVED)
 
-_REGISTER = encode(OperationBatch(0, 0, bytes([Kind.REGISTER]), [0], [""], [0], [0], [0], [0], {}))
 
 # Lease validity (``docs/internals/locks.md``). Times are milliseconds on a clock that keeps running during suspend.
 
@@ -126,8 +127,8 @@ class AbstractHold(Timed):
         """Handle the grant of the lock ``name`` to this queued acquire. The lease deadline does not change."""
         raise NotImplementedError
 
-    def ticket_ended(self, reason: Reason) -> None:
-        """Handle a queued acquire (a ticket) that ended without a grant."""
+    def ticket_ended(self, reason: Reason, holder: str = "") -> None:
+        """Handle a queued acquire (a ticket) that ended without a grant. ``holder`` describes what it waited for."""
         raise NotImplementedError
 
     def query_ticket(self) -> None:
@@ -464,6 +465,8 @@ class GroupClient:
         self._queried = NOT_QUERIED
         """The newest ticket at the time of the last :meth:`query_tickets` call. It prevents duplicate queries before a
         flush."""
+        self._is_described = False
+        """Whether the group has been sent the description of this client's process."""
         self._registering = 0
         """The number of the registration request in flight, or 0."""
         self._register_ms = 0.0
@@ -508,9 +511,18 @@ class GroupClient:
         if now_ms < self._register_ms:
             self.runtime.wake(self._register_ms)
             return
-        body = encode(Request(int(self.runtime.timeout_ms), msgspec.Raw(_REGISTER)))
+        self._is_described = self.level >= HARDENED
+        options = {0: Options(change=self.runtime.process)} if self._is_described and self.runtime.process else {}
+        batch = OperationBatch(0, 0, bytes([Kind.REGISTER]), [0], [""], [0], [0], [0], [0], options)
+        body = encode(Request(int(self.runtime.timeout_ms), msgspec.Raw(encode(batch))))
         self._registering = self.runtime.transmit(self, Msg.OPS, self.number, body)
         self._register_ms = now_ms + self.runtime.timeout_ms + OVERDUE_MS
+
+    def _describe(self) -> None:
+        """Describe the process of a client that registered before the group was known to have level 5."""
+        if not self._is_described and self.level >= HARDENED and self.writes.client and self.runtime.process:
+            self._is_described = True
+            self.writes.call(NOBODY, KEEPALIVE, options=Options(change=self.runtime.process))
 
     def answered(self, request: int, body: bytes) -> None:
         """Handle the response to the registration request."""
@@ -522,6 +534,7 @@ class GroupClient:
         if answers.statuses == bytes([Status.OK]):
             self.writes.registered(answers.tokens[0])
             self.reads.client = answers.tokens[0]
+            self._describe()
         else:
             self._register_ms = self.runtime.clock() + RETRY_MS_MAX
         self.runtime.flush_soon()
@@ -621,7 +634,7 @@ class GroupClient:
             return
         lease = self.leases.get(event.lease)
         if hold is not None:
-            hold.ticket_ended(Reason(event.reason))
+            hold.ticket_ended(Reason(event.reason), event.text)
         self._note(lease, event.change)
 
     def _lost(self, event: Event) -> None:
@@ -642,6 +655,7 @@ class GroupClient:
         """Handle a leader announcement from the router. Events may have been lost even if the leader is the same."""
         if role.ready:
             self.level = role.level
+            self._describe()
             self.led_ms = self.runtime.clock()
             self.query_tickets()
             for operation in list(self.paused):

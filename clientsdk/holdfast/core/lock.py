@@ -50,7 +50,7 @@ from .grant import (
     State,
 )
 from .lease import ELSEWHERE_MS, NO_REASON, RELEASE, TICKETS, reason_of
-from .refusals import refusal, share_pause_ms, too_old
+from .refusals import refusal, share_pause_ms, timed_out, too_old
 from .runtime import RETRY_MS_MAX, Waiter, fail
 from .saved import SavedHold
 
@@ -399,6 +399,8 @@ class Hold(Grant):
             self.lease = PlainLease(self, seq, sent_ms, deadline_ms)
         self.group.tickets[seq] = self
         self.core.active[self.group.number] = None
+        if self.core.on_queued is not None:
+            self.core.on_queued()
         if self._wait_until_ms != inf:
             self.core.waits.add(self, self._wait_until_ms + TICKET_GRACE_MS)
         if self._waiter is None or self._waiter.done():
@@ -412,10 +414,10 @@ class Hold(Grant):
         self._drop_ticket()
         self._held(token)
 
-    def ticket_ended(self, reason: Reason) -> None:
+    def ticket_ended(self, reason: Reason, holder: str = "") -> None:
         self._drop_ticket()
         if reason == Reason.TIMED_OUT:
-            self._fail(LockTimeout(self.name, self.wait_s))
+            self._fail(timed_out(self.name, self.wait_s, holder))
         elif reason == Reason.CANCELLED:
             # A retry would in turn cancel the other copy.
             self._fail(Rejected(f"a duplicate of this request has replaced it in the queue of lock {self.name!r}"))
@@ -473,9 +475,13 @@ class Hold(Grant):
             if self.state is ASKED and not self.core.connected:
                 self._fail(Unavailable(f"could not reach a router within {self.wait_s:g} s: {self.core.trouble}"))
             return
+        self.fail_wait(self._out_of_time())
+
+    def fail_wait(self, error: HoldfastError) -> None:
+        """Leave the lock's queue, and fail the acquire with ``error``."""
         self._drop_ticket()
         self.group.cancel(self.seq, self.name, self.lease_number)
-        self._fail(self._out_of_time())
+        self._fail(error)
 
     def give_up(self) -> None:
         """Cancel the acquire or release the lock, whichever applies. The request is retried in the background."""

@@ -20,7 +20,8 @@ from holdfast.errors import (
     Unavailable,
     VersionMismatch,
 )
-from holdfast.protocol.frames import Status
+from holdfast.protocol.frames import PROCESS_MARK, Status
+from holdfast.protocol.process_info import unpack_process
 
 from .lease import GroupClient, reason_of
 
@@ -73,6 +74,19 @@ def level_refusal(group: GroupClient, deadline_ms: float) -> HoldfastError | Non
     return Unavailable(f"shard group {group.number} had no leader for {group.runtime.timeout_ms / 1000:g} s")
 
 
+def timed_out(name: str, wait_s: float | None, holder: object) -> LockTimeout:
+    """Return the error for a lock that was not free in time.
+
+    From level 5 on, the group describes the first ``holder`` as "token count key address", followed by its process.
+    """
+    head, _, packed = (holder if isinstance(holder, str) else "").partition(PROCESS_MARK)
+    fields = head.split(" ")
+    if len(fields) < 2 or not (fields[0].isdecimal() and fields[1].isdecimal()):
+        return LockTimeout(name, wait_s)
+    address = fields[3] if len(fields) > 3 else ""
+    return LockTimeout(name, wait_s).held_by(int(fields[0]), int(fields[1]), unpack_process(packed), address)
+
+
 def refusal(status: int, detail: Any, name: str, wait_s: float | None) -> HoldfastError:
     """Return the exception for an acquire that was neither granted nor queued."""
     if status in _LIMITS:
@@ -80,7 +94,7 @@ def refusal(status: int, detail: Any, name: str, wait_s: float | None) -> Holdfa
         return QuotaExceeded(_LIMITS[Status(status)], limit, status in SHARED_OUT)
     match status:
         case Status.BUSY | Status.TIMED_OUT:
-            return LockTimeout(name, wait_s)
+            return timed_out(name, wait_s, detail[-1] if isinstance(detail, list) and detail else "")
         case Status.NOT_HELD:
             return NotHeld(f"this request was already granted lock {name!r}, and that hold has ended")
         case Status.ALREADY_HELD:

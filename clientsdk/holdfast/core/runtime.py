@@ -93,6 +93,8 @@ class Runtime:
         """A callback that receives the reason for a retry and the number of retried operations."""
         self.on_throttled: list[Callable[[Refusal], None]] = []
         """The callbacks that receive each rejection by a rate limit."""
+        self.process = b""
+        """The packed description of the client's process, which each group receives once, or empty."""
         self.vouched = False
         """Whether the callers are known to own the sessions that they name.
 

@@ -446,8 +446,13 @@ class LockPage(Struct, array_like=True, gc=False):
 
     locks: list[LockView]
     cursor: str
+
+
+class RankedPage(LockPage, array_like=True, gc=False):
+    """The result of a LIST with a :class:`Ranking`."""
+
     clock_ms: int | None = None
-    """The group clock, if the group has applied a :class:`Ranking`. Nodes of release 0.4.0 ignore rankings."""
+    """The group clock. It is missing if a node of an earlier release has ignored the ranking."""
 
 
 class Ranking(Struct, array_like=True, frozen=True, gc=False):

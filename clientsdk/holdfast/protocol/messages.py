@@ -8,7 +8,7 @@ from collections.abc import Callable
 import msgspec
 
 from holdfast.protocol.errors import Code, HoldfastError, Throttled, error_of
-from holdfast.protocol.frames import LockView, decoder
+from holdfast.protocol.frames import LockView, decoder, encode
 from holdfast.protocol.redact import redacted, without_secrets
 from holdfast.protocol.tenants import Tenant
 
@@ -290,6 +290,11 @@ decode_delta = decoder(MetaDelta)
 decode_beat = decoder(Beat)
 decode_watch = decoder(WatchRequest)
 decode_watched = decoder(Watched)
+
+
+def describing(hello: bytes, process: bytes) -> bytes:
+    """Return an encoded :class:`Hello` with this description of the client's process."""
+    return encode(msgspec.structs.replace(decode_hello(hello), process=process))
 
 
 def refusal_of(error: HoldfastError, leader: int = 0) -> Refusal:

@@ -114,6 +114,7 @@ class Restarter:
             link = service.link  # instead of the agent
         else:
             link = router = make(BlockingLink, origin)
+            router.describe(origin.process())
             add_reporter(router, origin.telemetry, defers=True)
         while process is holder and self._listeners:
             link.listen(self._listeners.pop(0))
@@ -127,6 +128,7 @@ class Restarter:
     def _replace_task_link(self, client: Client) -> None:
         origin, old = self._origin, self._current_link()
         link: Link = self._link_class(*origin.way) if self._make is None else self._make(Link, origin)
+        link.describe(origin.process())
         add_reporter(link, origin.telemetry)
         link.origin, link._listeners = origin, old._listeners
         link.waiter = partial(_first_waiter, link)

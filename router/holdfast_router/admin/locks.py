@@ -51,12 +51,12 @@ from holdfast.protocol.frames import (
     Contention,
     HolderView,
     Kind,
-    LockPage,
     LockView,
     MarkKind,
     Mode,
     Options,
     PastHold,
+    RankedPage,
     Reason,
     SessionPage,
     SessionView,
@@ -66,9 +66,11 @@ from holdfast.protocol.frames import (
 from holdfast.protocol.limits import LIST_PAGE_MAX, REASON_BYTES_MAX, SESSION_ID_BYTES
 from holdfast.protocol.metadata import metadata_fields
 from holdfast.protocol.names import check_name
+from holdfast.protocol.process_info import unpack_process
 from holdfast.protocol.tenants import Principal, Tenant
 
 from ..meta.client import NO_SLOT, InternalClient, MetadataClient, detail_of
+from .ordering import ordered_locks, ordered_sessions
 
 ASK_S: Final = 5.0
 CONTENDED_S: Final = 2.0
@@ -101,13 +103,21 @@ class LockAdmin:
         """Return one page of the tenant's locks. If ``charged`` is true, the scan counts against the tenant's rate
         limit."""
 
-        async def read(group: int, options: Options) -> tuple[list[LockDetail], str]:
+        async def page_of(group: int, options: Options) -> RankedPage:
             answers = await self._internal.ask(
                 group, tenant.number, Kind.LIST, wait_s=ASK_S, name=request.prefix, options=options, charged=charged
             )
-            page = detail_of(answers, LockPage)
+            return detail_of(answers, RankedPage)
+
+        async def read(group: int, options: Options) -> tuple[list[LockDetail], str]:
+            page = await page_of(group, options)
             return [_lock(view, tenant) for view in page.locks], page.cursor
 
+        if request.order:
+            views, cursor, incomplete = await ordered_locks(
+                self._groups(), page_of, request.cursor, _page(request.limit), by_age=request.order == "age"
+            )
+            return LockList([_lock(view, tenant) for view in views], cursor, incomplete)
         return LockList(*await self._gather(request, read, lambda lock: max(len(lock.holders), 1)))
 
     async def lock(self, tenant: Tenant, request: ShowLock) -> LockDetail:
@@ -162,13 +172,21 @@ class LockAdmin:
     async def sessions(self, tenant: Tenant, request: ListSessions, *, charged: bool) -> SessionList:
         """Return one page of the tenant's sessions. ``charged`` has the same meaning as in :meth:`locks`."""
 
-        async def read(group: int, options: Options) -> tuple[list[SessionDetail], str]:
+        async def page_of(group: int, options: Options) -> SessionPage:
             answers = await self._internal.ask(
                 group, tenant.number, Kind.SESSIONS, wait_s=ASK_S, options=options, charged=charged
             )
-            page = detail_of(answers, SessionPage)
+            return detail_of(answers, SessionPage)
+
+        async def read(group: int, options: Options) -> tuple[list[SessionDetail], str]:
+            page = await page_of(group, options)
             return [_session(group, view) for view in page.sessions], page.cursor
 
+        if request.order:
+            parts, cursor, missing = await ordered_sessions(
+                self._groups(), page_of, request.cursor, _page(request.limit)
+            )
+            return SessionList([_session(*part) for part in parts], cursor, missing)
         return SessionList(*await self._gather(request, read, lambda session: 1))
 
     async def _gather(
@@ -401,7 +419,7 @@ def _holder(view: HolderView, tenant: Tenant) -> HolderDetail:
     return HolderDetail(
         view.token, Mode(view.mode).name.lower(), view.permits, view.session.hex(), text, view.held_ms,
         view.remaining_ms, leaving, view.why, view.count, view.delegated, view.tree, view.client,
-        *_caller(view.caller, tenant), encoded,
+        *_caller(view.caller, tenant), encoded, unpack_process(view.process),
     )  # fmt: skip
 
 
@@ -409,7 +427,7 @@ def _waiter(view: WaiterView, tenant: Tenant) -> WaiterDetail:
     text, encoded = metadata_fields(view.metadata)
     return WaiterDetail(
         Mode(view.mode).name.lower(), view.permits, view.session.hex(), text, view.waited_ms, view.tree,
-        view.client, *_caller(view.caller, tenant), encoded,
+        view.client, *_caller(view.caller, tenant), encoded, unpack_process(view.process),
     )  # fmt: skip
 
 
@@ -417,6 +435,7 @@ def _past(hold: PastHold, tenant: Tenant) -> PastHoldDetail:
     return PastHoldDetail(
         hold.token, Mode(hold.mode).name.lower(), hold.waited_ms, hold.held_ms, hold.ago_ms,
         Reason(hold.reason).name.lower(), hold.text, hold.delegated, hold.client, *_caller(hold.caller, tenant),
+        *metadata_fields(hold.metadata), unpack_process(hold.process),
     )  # fmt: skip
 
 
@@ -440,6 +459,7 @@ def _session(group: int, view: SessionView) -> SessionDetail:
         view.held,
         view.waiting,
         *metadata_fields(view.metadata),
+        unpack_process(view.process),
     )
 
 

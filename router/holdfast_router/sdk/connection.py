@@ -56,6 +56,7 @@ class ClientConnection:
         "paused",
         "penalized",
         "principal",
+        "process",
         "retry_abuse",
         "since_s",
         "writes",
@@ -74,6 +75,8 @@ class ClientConnection:
         """The name that the client's software gave in its HELLO."""
         self.since_s = monotonic()
         self.attribution = ""
+        self.process = b""
+        """The packed description that the client has sent of its process. It is not sanitised."""
         """The API key id and the address that identify the caller to the groups."""
         self.meter = KeyMeter()
         """The usage meter of the caller's API key, set by the handshake. The router's own requests are counted

@@ -41,6 +41,7 @@ from holdfast.protocol.messages import (
     Welcome,
     refusal_of,
 )
+from holdfast.protocol.process_info import PACKED_BYTES_MAX
 from holdfast.protocol.stream import Connection
 from holdfast.protocol.tenants import OPERATOR, Principal
 from holdfast.protocol.tls import Certificates
@@ -279,6 +280,7 @@ class ClientListener:
         caller.welcomed(principal)
         caller.host = host_of(connection)
         caller.agent = hello.agent[:CALLER_CHARS_MAX]
+        caller.process = hello.process[:PACKED_BYTES_MAX]
         caller.attribution = attribution(principal, caller.host)
         caller.meter = self._directory.meters.use(principal, caller.host)
         if self._directory.is_fresh:

@@ -13,9 +13,9 @@ from holdfast.protocol.frames import DURATION_BUCKETS, Reason, Status, Totals
 from holdfast.protocol.limits import CONTENTION_MAX, HISTORY_MAX
 from holdfast.protocol.usage import FAILURES, GROUP_REFUSALS, Failures
 
-EndedHold = tuple[str, int, int, int, str, int, int, int, int, str, bool]
-"""A record of a hold that has ended: the lock name, followed by the fields of ``PastHold``. The record has the end time
-where ``PastHold`` has the age."""
+EndedHold = tuple[str, int, int, int, str, int, int, int, int, str, bool, bytes]
+"""A record of a hold that has ended: the lock name, followed by the fields of ``PastHold`` up to the metadata. The
+record has the end time where ``PastHold`` has the age, and its caller includes the process."""
 
 TRIED: Final = -1
 """The wait time that the contention sample records for a failed non-blocking acquire."""

@@ -219,7 +219,8 @@ class Acquire:
     def _busy(self, lock: Lock) -> Answer:
         lock.tenant.account.note_contention(self._lock_table.clock, lock.slot, lock.name, TRIED)
         lock.tenant.account.note_failure(FOUND_BUSY)
-        return (BUSY, 0, 0, self._obstacle(lock))
+        holder = self._lock_table.holder_of(lock)
+        return (BUSY, 0, 0, [*self._obstacle(lock), holder] if holder else self._obstacle(lock))
 
     def _contend(
         self,
@@ -380,6 +381,8 @@ class Acquire:
         lease = lock_table.open_lease(client, seq, ttl)
         hold = lock_table.delegate(lock, lease, seq, tokens)
         hold.flags = SDK_HELD
+        if tokens > 1:  # Other processes than the one that asked may use the later tokens.
+            hold.caller = client.caller
         return (OK, hold.token, ttl, hold.last_token)
 
     def _reject_over_quota(self, tenant: Tenant) -> Answer:

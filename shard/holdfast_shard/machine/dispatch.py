@@ -10,6 +10,7 @@ from typing import Any, Final
 
 from holdfast.protocol.frames import (
     EACH_CALLER,
+    PROCESS_SHIFT,
     SDK_HELD,
     Answers,
     Attributed,
@@ -21,12 +22,12 @@ from holdfast.protocol.frames import (
 from holdfast.protocol.levels import COORDINATING, DELEGATING, HARDENED, OLDEST, REVOKING
 from holdfast.protocol.limits import (
     ANSWERS_PER_CLIENT_MAX,
-    CALLER_CHARS_MAX,
     SLOTS,
 )
 
 from . import work
 from .acquire import Acquire
+from .callers import Callers, describe, note_sender, relayed_caller
 from .claims import Claims
 from .expiry import Expiry
 from .leases import Leases
@@ -77,6 +78,8 @@ _READS_CROWDS: Final = frozenset((_ACQUIRE, _FORCE, _SETTLE, _MARK))
 _OVERWRITING: Final = frozenset((_MARK, _WITHDRAW, _UNMARK, _FORCE))
 """The operation kinds whose order matters. If a batch has several of them for one lock name, they must take effect in
 batch order."""
+_NUMBERED: Final = 1 << PROCESS_SHIFT
+"""The lowest value in the token column of an ACQUIRE that includes a process number."""
 _QUOTA_FULL: Final = (int(Status.QUOTA_HELD), int(Status.QUOTA_WAITERS))
 
 
@@ -85,6 +88,7 @@ class Dispatcher:
 
     __slots__ = (
         "_acquire",
+        "_callers",
         "_expiry",
         "_leases",
         "_lock_table",
@@ -100,6 +104,7 @@ class Dispatcher:
         self._lock_table = lock_table
         self._owned = owned
         self._acquire = Acquire(lock_table)
+        self._callers = Callers()
         self._release = Release(lock_table)
         self._leases = Leases(lock_table)
         self._marks = Marks(lock_table, self._release)
@@ -118,10 +123,10 @@ class Dispatcher:
         if batch.watermark > client.watermark:
             _raise_watermark(client, batch.watermark)
         caller = stamped.caller if isinstance(stamped, Attributed) else ""
-        if caller != client.caller:
-            client.caller = caller[:CALLER_CHARS_MAX]
+        if caller != client.sender:
+            note_sender(client, caller)
         lock_table.caller = client.caller
-        relays, applied = client.caller == EACH_CALLER, 0
+        relays, applied = client.sender == EACH_CALLER, 0
         answered, watermark = client.answers, client.watermark
         ceiling = watermark + ANSWERS_PER_CLIENT_MAX
         kinds, all_options, level = batch.kinds, batch.options, lock_table.level
@@ -145,7 +150,7 @@ class Dispatcher:
                 else:
                     options = all_options.get(at, PLAIN_OPTIONS) if all_options else PLAIN_OPTIONS
                     if relays:
-                        lock_table.caller = options.change[:CALLER_CHARS_MAX].decode("utf-8", "replace")
+                        lock_table.caller = relayed_caller(lock_table, client, options)
                     name, lease, token, ttl, wait = names[at], leases[at], token_column[at], ttls[at], waits[at]
                     if client.tenant.is_strained:
                         answer = self._apply_strained(kind, client, seq, slot, name, lease, token, ttl, wait, options)
@@ -175,6 +180,11 @@ class Dispatcher:
         depends on the kind, and only this method knows it. The most frequent kinds come first."""
         if kind == _ACQUIRE:
             level = self._lock_table.level
+            if token >= _NUMBERED and level >= HARDENED:
+                self._lock_table.caller = self._callers.numbered(client, token >> PROCESS_SHIFT, options.change)
+                answer = self._dispatch(kind, client, seq, slot, name, lease, token % _NUMBERED, ttl, wait, options)
+                self._lock_table.caller = client.caller
+                return answer
             delegated_tokens = token - SDK_HELD if token > SDK_HELD and level >= DELEGATING else 0
             sdk_held = delegated_tokens > 0 or (token == SDK_HELD and level >= REVOKING)
             return self._acquire.acquire(client, seq, slot, name, lease, ttl, wait, options, sdk_held, delegated_tokens)
@@ -183,6 +193,9 @@ class Dispatcher:
             return self._release.release(client, slot, name, token, on_behalf)
         if kind == _KEEPALIVE:
             if not lease and not options.session and self._lock_table.level >= HARDENED:
+                if options.change:
+                    describe(client, options.change)
+                    self._lock_table.caller = client.caller
                 return self._leases.confirm(client)
             answer = self._leases.keepalive(client, lease, options.session, known_change=token, ttl=ttl)
             return self._leases.with_notes(client, options, answer) if options.session else answer
@@ -197,8 +210,10 @@ class Dispatcher:
         if kind == _FORCE:
             return self._release.force(client, slot, name, token, options)
         if kind == _SETTLE:
+            process = options.change if self._lock_table.level >= HARDENED else b""
+            caller = self._callers.given(client, process) if process else ""
             return self._release.settle(
-                client, slot, name, token, held_ms=ttl, reliance=lease, metadata=options.metadata
+                client, slot, name, token, held_ms=ttl, reliance=lease, metadata=options.metadata, caller=caller
             )
         if kind == _PROCLAIM:
             return self._leases.proclaim(client, slot, name, token, options)

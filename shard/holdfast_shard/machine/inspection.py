@@ -8,6 +8,7 @@ from itertools import islice
 from typing import Any
 
 from holdfast.protocol.frames import (
+    PROCESS_MARK,
     WITHOUT_ROWS,
     Contention,
     HeldRow,
@@ -44,6 +45,7 @@ from holdfast.protocol.session_notes import AS_PART, PartView
 from .account import TRIED
 from .base import ReadBudget
 from .lock_table import LockTable
+from .ranking import ranked_page
 from .responses import ASK_AGAIN
 from .rows import CACHE, PERMITS, POOLS, Answer, Client, DelegatedHold, Hold, Lease, Lock, Session, Tenant, Waiter
 
@@ -141,10 +143,10 @@ class Inspection:
         if hold is not None and not hold.answer_until:
             self.wanted[lock.tenant.number, lock.slot, lock.name] = None
 
-    def _view(self, lock: Lock, budget: ReadBudget) -> LockView:
+    def _view(self, lock: Lock, budget: ReadBudget, shown: int = HOLDERS_SHOWN_MAX) -> LockView:
         clock = self._lock_table.clock
         living = [hold for hold in lock.holders if hold.mode != CACHE and not self._lock_table.is_over(hold)]
-        holders = [self._holder(hold) for hold in living[:HOLDERS_SHOWN_MAX]]
+        holders = [self._holder(hold) for hold in living[:shown]]
         budget.rows_left -= len(lock.holders)
         capacity = lock.capacity
         if capacity and not (lock.holders and lock.holders[0].mode == PERMITS):
@@ -157,41 +159,44 @@ class Inspection:
             if not 0 < mark.until <= clock
         )
         budget.bytes_left -= ROW_BYTES + len(lock.name)
-        budget.bytes_left -= sum(ROW_BYTES + len(row.metadata) + len(row.caller) for row in holders)
+        budget.bytes_left -= sum(map(_size_of, holders))
         closed_ms = max(lock.closed_until - clock, 0)
         return LockView(lock.name, capacity, len(lock.queue or ()), holders, closed_ms, len(living), marks)
 
     def _holder(self, hold: Hold) -> HolderView:
         lease, clock = hold.lease, self._lock_table.clock
         leaving, ends = _end_of(hold)
+        caller, _, process = hold.caller.partition(PROCESS_MARK)
         return HolderView(
             hold.token, hold.mode, hold.permits, lease.client.number, lease.number, lease.session,
             hold.metadata or lease.metadata, clock - hold.since, ends - clock, WHY[hold.why], leaving, hold.count,
-            isinstance(hold, DelegatedHold), hold.caller, bool(hold.order),
+            isinstance(hold, DelegatedHold), caller, bool(hold.order), process,
         )  # fmt: skip
 
     def _waiters(self, tenant: Tenant, slot: int, name: str, budget: ReadBudget) -> list[WaiterView]:
         lock = self._lock_table.find(tenant, slot, name)
         queue = lock.queue.values() if lock is not None and lock.queue is not None else ()
-        views = [
-            WaiterView(
-                waiter.mode, waiter.permits, waiter.lease.client.number, waiter.lease.session,
-                waiter.metadata or waiter.lease.metadata, self._lock_table.clock - waiter.asked, waiter.caller,
-                bool(waiter.order),
-            )
-            for waiter in islice(queue, WAITERS_SHOWN_MAX)
-            if not self._lock_table.is_void(waiter)
-        ]  # fmt: skip
+        views = [self._waiter(each) for each in islice(queue, WAITERS_SHOWN_MAX) if not self._lock_table.is_void(each)]
         budget.rows_left -= len(views)
-        budget.bytes_left -= sum(ROW_BYTES + len(view.metadata) + len(view.caller) for view in views)
+        budget.bytes_left -= sum(map(_size_of, views))
         return views
+
+    def _waiter(self, waiter: Waiter) -> WaiterView:
+        lease = waiter.lease
+        caller, _, process = waiter.caller.partition(PROCESS_MARK)
+        return WaiterView(
+            waiter.mode, waiter.permits, lease.client.number, lease.session, waiter.metadata or lease.metadata,
+            self._lock_table.clock - waiter.asked, caller, bool(waiter.order), process,
+        )  # fmt: skip
 
     def _history(self, tenant: Tenant, name: str, options: Options, budget: ReadBudget) -> list[PastHold]:
         ended, now = tenant.account.ended_holds(), self._lock_table.wall_ms()
         last = sorted((row for row in ended if row[0] == name), reverse=True)[: _page_of(options)]
         holds = [PastHold(*row[1:7], max(now - row[7], 0), *row[8:]) for row in last]
+        for hold in holds:
+            hold.caller, _, hold.process = hold.caller.partition(PROCESS_MARK)
         budget.rows_left -= len(holds) + len(ended) // SLOTS_PER_ROW
-        budget.bytes_left -= sum(ROW_BYTES + len(hold.caller) + len(hold.text) for hold in holds)
+        budget.bytes_left -= sum(_size_of(hold) + len(hold.text) for hold in holds)
         return holds
 
     def _contended(self, tenant: Tenant, prefix: str, options: Options, budget: ReadBudget) -> list[Contention]:
@@ -249,6 +254,9 @@ class Inspection:
             if not (place.isascii() and place.isdecimal() and len(place) <= 4) or int(place) >= SLOTS:
                 return _NO_CURSOR
             start = int(place)
+        if options.change:
+            page = ranked_page(self._lock_table, tenant, prefix, (start, after), options.change, self._view, budget)
+            return _NO_RANKING if page is None else (int(Status.OK), 0, 0, page)
         found: list[LockView] = []
         tables, number = self._lock_table.tables, tenant.number
         # Most tenants use few slots. Skipping the others is cheap, and is the only cost of an empty list.
@@ -347,13 +355,13 @@ class Inspection:
                 break
             views.append(self._session(parts[session]))
         budget.rows_left -= scanned or read
-        budget.bytes_left -= sum(ROW_BYTES + len(view.metadata) for view in views)
+        budget.bytes_left -= sum(ROW_BYTES + len(view.metadata) + len(view.process) for view in views)
         return (int(Status.OK), 0, 0, SessionPage(views, cursor))
 
     def _session(self, lease: Session) -> SessionView:
         return SessionView(
             lease.session, lease.client.number, lease.number, lease.ttl, lease.deadline - self._lock_table.clock,
-            len(lease.held), len(lease.waiting), lease.metadata,
+            len(lease.held), len(lease.waiting), lease.metadata, lease.process,
         )  # fmt: skip
 
     # Counts.
@@ -366,6 +374,11 @@ class Inspection:
 _ENDED = (0, int(Reason.RELEASED), "")
 """The (time, reason, text) that is reported for an ended lease when the group no longer has a record of it."""
 _NO_CURSOR: Answer = (int(Status.INVALID), 0, 0, "cursor must be a value returned by a previous page")
+_NO_RANKING: Answer = (int(Status.INVALID), 0, 0, "the ranking is malformed")
+
+
+def _size_of(view: HolderView | WaiterView | PastHold) -> int:
+    return ROW_BYTES + len(view.metadata) + len(view.caller) + len(view.process)
 
 
 def _counted(answer: Answer, before: int, budget: ReadBudget) -> Answer:
@@ -396,7 +409,9 @@ def _part(part: Session | None, budget: ReadBudget) -> Answer:
     opened_by = (part.client.number, part.number)
     holds = bool(part.held)
     is_announced = holds and part.is_announced
-    view = PartView(part.change, holds, opened_by, part.incarnation, part.metadata, part.notes, is_announced)
+    view = PartView(
+        part.change, holds, opened_by, part.incarnation, part.metadata, part.notes, is_announced, part.process
+    )
     return (int(Status.OK), 0, 0, view)
 
 

@@ -53,9 +53,11 @@ class LeaseTable(RowTable):
         client.tenant.timers.add(lease, lease.deadline)
         return lease
 
-    def open_session(self, client: Client, number: int, session: bytes, ttl: int, metadata: bytes) -> None:
+    def open_session(
+        self, client: Client, number: int, session: bytes, ttl: int, metadata: bytes, process: str
+    ) -> None:
         lease = Session(client, number, session, ttl, self.clock + ttl)
-        lease.metadata = metadata
+        lease.metadata, lease.process = metadata, process
         client.leases[number] = lease
         self.put_session(lease)
 

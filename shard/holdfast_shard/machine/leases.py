@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 from holdfast.protocol.frames import (
+    PROCESS_MARK,
     SDK_HELD,
     Options,
     Reason,
@@ -76,7 +77,10 @@ class Leases:
         if tenant.sessions >= tenant.sessions_max:
             lock_table.note_refusal(tenant, OF_SESSIONS)
             return refused(Status.QUOTA_SESSIONS, tenant.sessions_max)
-        lock_table.open_session(client, lease_number, options.session, ttl, options.metadata)
+        process = ""
+        if lock_table.level >= HARDENED:
+            process = client.process or lock_table.caller.partition(PROCESS_MARK)[2]
+        lock_table.open_session(client, lease_number, options.session, ttl, options.metadata, process)
         return (OK, 0, ttl, None)
 
     def seal(self, client: Client, opener: int, lease_number: int, ttl: int, options: Options) -> Answer:

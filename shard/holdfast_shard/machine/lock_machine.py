@@ -31,6 +31,7 @@ from holdfast.protocol.usage import FAILED_ACQUIRES, FAILURES, GROUP_REFUSALS, F
 from . import snapshot
 from .account import Account
 from .base import BaseMachine, ReadBudget, all_answered, whole
+from .callers import describe
 from .dispatch import Dispatcher
 from .expiry import Expiry
 from .inspection import Inspection, Place
@@ -161,7 +162,10 @@ class LockMachine(BaseMachine):
         if batch.kinds == bytes([Kind.REGISTER]):
             row = self._lock_table.tenant(tenant)
             if not row.is_gone:
-                return Answers(bytes([Status.OK]), [self._lock_table.register(row).number], [0], {})
+                client = self._lock_table.register(row)
+                if self.level >= HARDENED:
+                    describe(client, batch.options.get(0, PLAIN_OPTIONS).change)
+                return Answers(bytes([Status.OK]), [client.number], [0], {})
         return all_answered(len(batch.kinds), Status.UNREGISTERED)
 
     def _system(self, batch: OperationBatch, slots: memoryview) -> Answers:

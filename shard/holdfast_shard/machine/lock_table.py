@@ -213,14 +213,14 @@ class LockTable(LeaseTable):
             return None
         return held if not held.answer_until or self.clock < held.answer_until else None
 
-    def settle(self, hold: DelegatedHold, token: int, since: int, metadata: bytes) -> Hold:
+    def settle(self, hold: DelegatedHold, token: int, since: int, metadata: bytes, caller: str) -> Hold:
         """Replace a delegated hold with an ordinary hold under ``token``, and fail the queued non-blocking acquires."""
         lock, lease = hold.lock, hold.lease
         self.touch(lock)
         self.touch_lease(lease)
         settled = Hold(lock, lease, hold.seq, token, EXCLUSIVE, 1, since)
         settled.asked, settled.flags, settled.metadata = hold.asked, hold.flags, metadata
-        settled.caller = hold.caller
+        settled.caller = caller or hold.caller
         lock.remove(hold)
         self._end_delegation(hold)
         lock.add(settled)
@@ -315,9 +315,12 @@ class LockTable(LeaseTable):
         elif isinstance(lease, Session) and (lease.revoked or lease.dead):
             reason, text = lease.revoked or reason, lease.text
         waited_ms = hold.since - hold.asked if hold.why else 0
+        metadata = hold.metadata or lease.metadata
+        if metadata and self.level < HARDENED:
+            metadata = b""
         ended = (
             hold.lock.name, hold.token, hold.mode, lease.client.number, hold.caller, waited_ms, self.clock - hold.since,
-            self.wall_ms(), int(reason), text, isinstance(hold, DelegatedHold),
+            self.wall_ms(), int(reason), text, isinstance(hold, DelegatedHold), metadata,
         )  # fmt: skip
         account.note_end(ended)
 
@@ -472,6 +475,14 @@ class LockTable(LeaseTable):
             kind = WAIT_CANCELLED if reason in (CANCELLED, RELEASED) else LEASE_ENDED
         waiter.lock.tenant.account.note_failure(kind, self.clock - waiter.asked)
 
+    def holder_of(self, lock: Lock) -> str:
+        """Return the token of the lock's oldest hold, the number of holds and that hold's caller, for the error of a
+        request that did not get the lock. The result is empty without a holder, and below level 5."""
+        holders = lock.holders
+        if self.level < HARDENED or not holders or holders[0].mode == CACHE:
+            return ""
+        return f"{holders[0].token} {len(holders)} {holders[0].caller}"
+
     def end_ticket(self, waiter: Waiter, reason: int) -> None:
         """Remove a waiter without granting it the lock, and notify its client.
 
@@ -486,7 +497,8 @@ class LockTable(LeaseTable):
             lease.change += 1
             self.remember(lease.client, waiter.seq, reason)
             name = waiter.lock.name if waiter.lock.slot != POOLS else ""
-            self._emit(lease, EventKind.ENDED, waiter.seq, name, 0, 0, reason)
+            holder = self.holder_of(waiter.lock) if reason == TIMED_OUT else ""
+            self._emit(lease, EventKind.ENDED, waiter.seq, name, 0, 0, reason, holder)
         if not lease.session:
             self.remove_lease(lease)
 

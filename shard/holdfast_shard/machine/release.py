@@ -122,10 +122,18 @@ class Release:
         return DONE
 
     def settle(
-        self, client: Client, slot: int, name: str, token: int, held_ms: int, reliance: int, metadata: bytes
+        self,
+        client: Client,
+        slot: int,
+        name: str,
+        token: int,
+        held_ms: int,
+        reliance: int,
+        metadata: bytes,
+        caller: str,
     ) -> Answer:
         """Turn a delegated hold into an ordinary hold under ``token``. The client's local user has already held the
-        lock for ``held_ms``.
+        lock for ``held_ms``. ``caller`` identifies that user, unless it is empty.
 
         Any client may send this, because the client that acquired the hold may be gone. ``reliance`` says who relies on
         the hold from now on: ``SDK_HELD`` means a lock object of the sender, ``LEFT`` means a user that will take the
@@ -150,7 +158,7 @@ class Release:
             # Drop metadata that exceeds the quota, so that the holder keeps the lock.
             fits = len(metadata) <= client.tenant.metadata_max
             since = max(lock_table.clock - max(held_ms, 0), hold.since)
-            hold = lock_table.settle(hold, token, since, metadata if fits else b"")
+            hold = lock_table.settle(hold, token, since, metadata if fits else b"", caller)
         if reliance == SDK_HELD:
             if hold.kept == _AWAITING_RENEWER:
                 lock_table.touch(lock)

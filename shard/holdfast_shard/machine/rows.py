@@ -192,7 +192,10 @@ class Client(Timed):
     at most 4,096 of them.
     """
 
-    __slots__ = ("answers", "caller", "ended", "leases", "number", "recalled", "seen", "tenant", "watermark")
+    __slots__ = (
+        "answers", "caller", "ended", "leases", "number", "process", "processes", "recalled", "seen", "sender",
+        "tenant", "watermark",
+    )  # fmt: skip
 
     def __init__(self, number: int, tenant: Tenant, seen: int) -> None:
         self.number = number
@@ -208,9 +211,14 @@ class Client(Timed):
         is None until the first recall, because most clients never have one."""
         self.seen = seen
         """The time at which the client last sent an operation or had a lease removed."""
+        self.process = ""
+        """The packed description of the client's process (level 5 and later)."""
+        self.processes: dict[int, str] | None = None
+        """The descriptions of the processes for which the client acts, by number, oldest first (level 5 and later)."""
+        self.sender: str | None = None
+        """The key id and address from which the client's latest batch came. Not replicated."""
         self.caller = ""
-        """The string that identifies the sender of the client's latest batch. It is kept so that the client's holds can
-        share one string object. Not replicated."""
+        """``sender`` and ``process`` in one string object, which the client's holds share. Not replicated."""
         self.bucket = None
 
     def note_recall(self, lease_number: int) -> None:
@@ -277,7 +285,8 @@ class Session(Lease):
 
     __slots__ = (
         "forgotten", "held", "held_by_seq", "incarnation", "is_announced", "lost", "metadata", "notes", "origins",
-        "over", "revoked", "session", "text", "ttl", "uncounted_holds", "uncounted_waiters", "waiting",
+        "over", "process", "revoked", "session", "text", "ttl", "uncounted_holds", "uncounted_waiters",
+        "waiting",
     )  # fmt: skip
 
     def __init__(self, client: Client, number: int, session: bytes, ttl: int, deadline: int) -> None:
@@ -287,6 +296,8 @@ class Session(Lease):
         self.revoked = 0
         self.text = ""
         self.metadata = b""
+        self.process = ""
+        """The packed description of the process that opened the session (level 5 and later)."""
         self.held: dict[int, Hold] = {}
         """The holds by token. Their order is arbitrary, because a snapshot restores rows by slot."""
         self.held_by_seq: dict[int, Hold] = {}

@@ -11,7 +11,7 @@ log index. Plain leases are written with their lock. Counts, indexes and timers 
 from __future__ import annotations
 
 from collections import OrderedDict, deque
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from itertools import chain
 from operator import attrgetter
 from typing import Any, Final
@@ -134,6 +134,7 @@ class SessionRow(Row):
     incarnation: bytes = b""
     notes: bytes = b""
     is_announced: bool = False
+    process: str = ""
 
 
 class ClientRow(Row):
@@ -143,6 +144,27 @@ class ClientRow(Row):
     seen: int
     answers: list[tuple[int, Answer]]
     ended: list[tuple[int, int, int, str]]
+    # From level 5 on:
+    process: str = ""
+    processes: list[tuple[int, str]] = []
+
+
+class HistoryRow(Row):
+    """The fields of an ``EndedHold``."""
+
+    name: str
+    token: int
+    mode: int
+    client: int
+    caller: str
+    waited_ms: int
+    held_ms: int
+    ended_ms: int
+    reason: int
+    text: str
+    delegated: bool
+    # From level 5 on:
+    metadata: bytes = b""
 
 
 class LeaseRow(Row):
@@ -312,7 +334,8 @@ class Export:
     def client(self, client: Client) -> None:
         number = bucket_of(client.tenant.number, client.number)
         if self._bucket(number).pop((client.tenant.number, client.number), None) is not None:
-            self._chunks.add(CLIENTS, number, _client_row(client), 1 + len(client.answers) + len(client.ended))
+            row = _client_row(client, list(client.answers.items()))
+            self._chunks.add(CLIENTS, number, row, 1 + len(client.answers) + len(client.ended))
             if client.leases:
                 self._leases[client] = client.leases.copy()
 
@@ -414,10 +437,11 @@ def _tenant_rows(lock_table: LockTable) -> list[_Fields]:
     return rows
 
 
-def _history_rows(lock_table: LockTable) -> list[tuple[int, list[EndedHold]]]:
+def _history_rows(lock_table: LockTable) -> list[tuple[int, Sequence[_Fields]]]:
     """Return each tenant's history. The records are immutable, so these copied lists can be encoded later."""
     tenants = sorted(lock_table.tenants.items())
-    return [(number, tenant.account.ended_holds()) for number, tenant in tenants if tenant.account.history]
+    rows = [(number, tenant.account.ended_holds()) for number, tenant in tenants if tenant.account.history]
+    return [(number, ended if lock_table.level >= HARDENED else [row[:-1] for row in ended]) for number, ended in rows]
 
 
 def _request_id_rows(lock_table: LockTable) -> list[tuple[int, list[PastRequest]]]:
@@ -455,15 +479,10 @@ def _unfreed_row(item: Lease | Hold | Waiter) -> UnfreedRow:
     return row
 
 
-def _client_row(client: Client) -> ClientRow:
-    return ClientRow(
-        client.number,
-        client.tenant.number,
-        client.watermark,
-        client.seen,
-        list(client.answers.items()),
-        [(number, *entry) for number, entry in client.ended.items()],
-    )
+def _client_row(client: Client, answers: list[tuple[int, Answer]]) -> _Fields:
+    ended = [(number, *entry) for number, entry in client.ended.items()]
+    row = (client.number, client.tenant.number, client.watermark, client.seen, answers, ended)
+    return (*row, client.process, list((client.processes or {}).items())) if client.process or client.processes else row
 
 
 def _sessions(client: Client) -> Iterator[Session]:
@@ -475,7 +494,9 @@ def _session_row(lease: Session, level: int) -> _Fields:
         lease.client.tenant.number, lease.client.number, lease.number, lease.session, lease.ttl, lease.deadline,
         lease.change, lease.dead, lease.revoked, lease.text, lease.metadata, lease.lost,
     )  # fmt: skip
-    return (*row, lease.forgotten, lease.incarnation, lease.notes, lease.is_announced) if level >= HARDENED else row
+    if level < HARDENED:
+        return row
+    return (*row, lease.forgotten, lease.incarnation, lease.notes, lease.is_announced, lease.process)
 
 
 def _lock_row(lock: Lock, level: int) -> _Fields:
@@ -537,9 +558,7 @@ def canonical(lock_table: LockTable) -> Iterator[bytes]:
     yield from map(encode, _deferred_rows(lock_table))
     for bucket in lock_table.clients:
         for _, client in sorted(bucket.items()):
-            row = _client_row(client)
-            row.answers.sort()
-            yield encode(row)
+            yield encode(_client_row(client, sorted(client.answers.items())))
             for lease in sorted(_sessions(client), key=_number_of):
                 yield encode(_session_row(lease, lock_table.level))
     for table in lock_table.tables:
@@ -558,7 +577,7 @@ _decode_clients = decoder(list[ClientRow])
 _decode_sessions = decoder(list[SessionRow])
 _decode_locks = decoder(list[LockRow])
 _decode_unfreed = decoder(list[tuple[int, UnfreedRow]])
-_decode_history = decoder(list[EndedHold])
+_decode_history = decoder(list[HistoryRow])
 _decode_request_ids = decoder(list[PastRequest])
 
 
@@ -606,6 +625,8 @@ class _Import:
         self._unfreed_keys: set[tuple[int, int, int, int]] = set()
         """The (tenant, client, token, seq) of the items still to be freed. Items whose deadline has passed but has not
         been processed yet are not included."""
+        self._callers: dict[str, str] = {}
+        """One string object for each caller, which all its rows share."""
         self._delegated: list[DelegatedHold] = []
         self._ordered: list[Hold | Waiter | Mark] = []
         """The tree locks and free offers, which must be added to their indexes in arrival order."""
@@ -627,7 +648,7 @@ class _Import:
             elif kind == UNFREED:
                 self._unfreed.update(_decode_unfreed(rows))
             elif kind == HISTORY:
-                self._history[number] = _decode_history(rows)
+                self._history[number] = [self._ended_hold(row) for row in _decode_history(rows)]
             elif kind == REQUEST_IDS:
                 self._request_ids[number] = _decode_request_ids(rows)
             else:
@@ -652,6 +673,13 @@ class _Import:
             for past in records:
                 self._lock_table.tenants[number].request_ids.add(past)
         return self._lock_table, found.head
+
+    def _shared(self, caller: str) -> str:
+        return self._callers.setdefault(caller, caller)
+
+    def _ended_hold(self, row: HistoryRow) -> EndedHold:
+        row.caller = self._shared(row.caller)
+        return msgspec.structs.astuple(row)
 
     def _fill_indexes(self) -> None:
         for hold in sorted(self._delegated, key=token_of):
@@ -688,6 +716,7 @@ class _Import:
         client = Client(row.number, self._lock_table.tenant(row.tenant), row.seen)
         client.watermark = row.watermark
         client.answers = dict(row.answers)
+        client.process, client.processes = row.process, dict(row.processes) or None
         client.ended = {number: (when, reason, text) for number, when, reason, text in row.ended}
         self._lock_table.put_client(client)
 
@@ -697,7 +726,7 @@ class _Import:
         lease.change, lease.dead, lease.revoked, lease.text = row.change, row.dead, row.revoked, row.text
         lease.metadata, lease.lost = row.metadata, row.lost
         lease.forgotten, lease.incarnation = row.forgotten, row.incarnation
-        lease.notes, lease.is_announced = row.notes, row.is_announced
+        lease.notes, lease.is_announced, lease.process = row.notes, row.is_announced, row.process
         client.leases[lease.number] = lease
         if not lease.dead:
             self._lock_table.put_session(lease)
@@ -757,7 +786,7 @@ class _Import:
             hold = Hold(lock, lease, row.seq, row.token, row.mode, row.permits, row.since)
         hold.asked, hold.count, hold.metadata = row.asked, row.count, row.metadata
         hold.lock_delay, hold.why, hold.request = row.lock_delay, row.why, row.request
-        hold.kept, hold.caller, hold.order = row.kept, row.caller, row.order
+        hold.kept, hold.caller, hold.order = row.kept, self._shared(row.caller), row.order
         if hold.order:
             self._ordered.append(hold)
         if hold.mode != CACHE:
@@ -784,7 +813,7 @@ class _Import:
         waiter.mode, waiter.permits, waiter.capacity = row.mode, row.permits, row.capacity
         waiter.metadata, waiter.lock_delay = row.metadata, row.lock_delay
         waiter.steals, waiter.patient, waiter.request = row.steals, row.patient, row.request
-        waiter.sdk_held, waiter.caller, waiter.order = row.sdk_held, row.caller, row.order
+        waiter.sdk_held, waiter.caller, waiter.order = row.sdk_held, self._shared(row.caller), row.order
         if waiter.order and lock.slot != POOLS:
             self._ordered.append(waiter)
         if not self._lock_table.is_void(waiter):

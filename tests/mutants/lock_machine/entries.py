@@ -191,12 +191,7 @@ def piece_written_after_its_change(monkeypatch: pytest.MonkeyPatch) -> None:
 def snapshot_without_answers(monkeypatch: pytest.MonkeyPatch) -> None:
     real = snapshot._client_row
 
-    def client_row(client: Client) -> Any:
-        row = real(client)
-        row.answers = []
-        return row
-
-    monkeypatch.setattr(snapshot, "_client_row", client_row)
+    monkeypatch.setattr(snapshot, "_client_row", lambda client, answers: real(client, []))
 
 
 @MUTANTS.add

@@ -677,7 +677,8 @@ class Reference(Book):
         if asked.wait:
             return self._queue(name, client, session, asked, asked.wait)
         self.diaries[client.tenant].contention.append((self.clock, asked.name, None))
-        return (Status.BUSY, 0, 0, self._obstacle(name, len(self.queue(name))))
+        holder = [self.holder_of(name)] if self.holder_of(name) else []
+        return (Status.BUSY, 0, 0, [*self._obstacle(name, len(self.queue(name))), *holder])
 
     def _again(self, name: Name, request: bytes) -> Answer | None:
         """Handle a repeated request from any client: return its existing hold, or remove its earlier copy from the

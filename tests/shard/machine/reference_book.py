@@ -297,7 +297,9 @@ class Book:
             reason, text = hold.revocation[0], hold.revocation_text
         elif hold.lease.session and (hold.lease.revoked or hold.lease.dead):
             reason, text = hold.lease.revoked or reason, hold.lease.text
-        self.diaries[hold.name[0]].ended.append(Ended(hold, self.clock - hold.since, self.wall_ms(), reason, text))
+        metadata = hold.metadata or hold.lease.metadata if self.level >= 5 else b""
+        ended = Ended(hold, self.clock - hold.since, self.wall_ms(), reason, text, metadata)
+        self.diaries[hold.name[0]].ended.append(ended)
 
     def free(self, hold: Hold, reason: int, text: str = "") -> None:
         lease = hold.lease
@@ -452,6 +454,12 @@ class Book:
         if waiter.wants is None:
             self.diaries[waiter.name[0]].contention.append((self.clock, waiter.name[1], self.clock - waiter.asked))
 
+    def holder_of(self, name: Name) -> str:
+        holders = self.holders(name)
+        if self.level < 5 or not holders or holders[0].mode == Mode.CACHE:
+            return ""
+        return f"{holders[0].token} {len(holders)} {holders[0].caller}"
+
     def end_ticket(self, waiter: Waiter, reason: int) -> None:
         lease = waiter.lease
         reason = lease.dead or reason
@@ -459,7 +467,9 @@ class Book:
         if reason != Reason.RELEASED and not (lease.session and (lease.dead or lease.revoked)):
             lease.change += 1
             self.remember(lease.client, waiter.seq, reason)
-            self.tell(EventKind.ENDED, lease, waiter.seq, "" if waiter.wants else waiter.name[1], reason=reason)
+            name = "" if waiter.wants else waiter.name[1]
+            holder = self.holder_of(waiter.name) if name and reason == Reason.TIMED_OUT else ""
+            self.tell(EventKind.ENDED, lease, waiter.seq, name, reason=reason, text=holder)
         if not lease.session:
             self.remove_lease(lease)
 

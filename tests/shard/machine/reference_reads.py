@@ -76,7 +76,7 @@ class Reads:
         return [
             [
                 each.mode, each.permits, each.lease.client.number, each.lease.session,
-                each.metadata or each.lease.metadata, self._book.clock - each.asked, each.caller, each.tree != 0,
+                each.metadata or each.lease.metadata, self._book.clock - each.asked, each.caller, each.tree != 0, "",
             ]
             for each in self._book.queue(name)
             if not self._book.is_void(each)
@@ -87,6 +87,7 @@ class Reads:
             [
                 end.hold.token, end.hold.mode, end.hold.lease.client.number, end.hold.caller, end.hold.waited_ms,
                 end.held_ms, max(self._book.wall_ms() - end.wall_ms, 0), end.reason, end.text, end.hold.last_token != 0,
+                end.metadata, "",
             ]
             for end in sorted(self._book.diaries[name[0]].ended, key=lambda end: -end.hold.token)
             if end.hold.name == name
@@ -118,7 +119,7 @@ class Reads:
         return [
             hold.token, hold.mode, hold.permits, lease.client.number, lease.number, lease.session,
             hold.metadata or lease.metadata, clock - hold.since, self._book.ends(hold) - clock, hold.why, leaving,
-            hold.count, hold.last_token != 0, hold.caller, hold.tree != 0,
+            hold.count, hold.last_token != 0, hold.caller, hold.tree != 0, "",
         ]  # fmt: skip
 
     def _list(self, tenant: int, asked: Asked) -> Answer:
@@ -145,7 +146,7 @@ class Reads:
         rows = [
             [
                 lease.session, lease.client.number, lease.number, lease.ttl, lease.deadline - book.clock,
-                len(book.holds_of(lease)), len(book.waiters_of(lease)), lease.metadata,
+                len(book.holds_of(lease)), len(book.waiters_of(lease)), lease.metadata, "",
             ]
             for lease in found[:limit]
         ]  # fmt: skip

@@ -120,6 +120,7 @@ class Ended:
     wall_ms: int
     reason: int
     text: str
+    metadata: bytes
 
 
 @dataclass(slots=True)

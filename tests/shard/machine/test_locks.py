@@ -151,7 +151,7 @@ def test_busy_response_reports_waiters_and_lease_time_left(cluster: Cluster, one
     one.acquire("a", ttl=10_000)
     two.acquire("a", wait=60_000)
     cluster.pass_time(4000)
-    assert two.acquire("a").detail == [1, 6000, 0]
+    assert two.acquire("a").detail[:3] == [1, 6000, 0]
 
 
 # Leases and sessions.
@@ -466,7 +466,7 @@ def test_get_shows_holder_grant_reason_and_age(cluster: Cluster, one: Client, tw
     cluster.pass_time(3000)
     name, _, waiters, holders, closed, count, _ = two.look(Kind.GET, "a").detail
     assert (name, waiters, closed, count) == ("a", 1, 0, 1)
-    _, _, _, client, _, _, metadata, held, remaining, why, _, _, _, _, _ = holders[0]
+    _, _, _, client, _, _, metadata, held, remaining, why, *_ = holders[0]
     assert (metadata, held, remaining, why, client) == (b"host-1", 3000, 7000, "free", one.number)
 
 

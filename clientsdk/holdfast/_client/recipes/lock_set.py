@@ -104,6 +104,7 @@ class LockSetSteps(RecipeSteps):
         for name in self._names:
             self._link.core.check_acquire(name, self._options)
         parallel = Parallel(self._link)
+        parallel.owner = self
         attempts: list[Attempt] = []
         try:
             await parallel.acquire("lock_all", self._name, partial(self._acquire_all, parallel, attempts, limit))
@@ -327,7 +328,7 @@ def _check_may_wait(attempt: Attempt, limit: WaitLimit) -> None:
         if not has_time:
             raise error or LockLost(hold.name, hold.token, hold.reason, hold.text)
     elif hold.wait_ms or not has_time or not isinstance(error, LockTimeout):
-        raise LockTimeout(hold.name, limit.seconds) if isinstance(error, LockTimeout) else error
+        raise error.after(limit.seconds) if isinstance(error, LockTimeout) else error
 
 
 def _give_back(attempts: list[Attempt], kept: int) -> None:

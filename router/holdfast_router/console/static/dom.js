@@ -2,6 +2,16 @@
 
 const SVG = new Set(["svg", "path", "rect", "line"]);
 
+/** The characters that change the direction of the text around them. */
+const DIRECTION_CONTROLS = /[\u061c\u200e\u200f\u202a-\u202e\u2066-\u2069]/g;
+const READ_BY_USERS = new Set(["title", "aria-label", "data-title", "placeholder"]);
+
+/** Replace direction controls with their code points. Otherwise a name could pose as another one, or reorder its line. */
+const visible = (text) =>
+  typeof text === "string"
+    ? text.replace(DIRECTION_CONTROLS, (found) => `<U+${found.charCodeAt(0).toString(16).toUpperCase().padStart(4, "0")}>`)
+    : text;
+
 /** Create an element. Properties that start with "on" are event handlers, and all others are attributes. */
 export function h(tag, properties = {}, ...children) {
   const element = SVG.has(tag)
@@ -10,9 +20,10 @@ export function h(tag, properties = {}, ...children) {
   for (const [name, value] of Object.entries(properties)) {
     if (value === undefined || value === null || value === false) continue;
     if (name.startsWith("on")) element[name] = value;
-    else element.setAttribute(name, value === true ? "" : value);
+    else element.setAttribute(name, value === true ? "" : READ_BY_USERS.has(name) ? visible(value) : value);
   }
-  element.append(...children.flat(Infinity).filter((child) => child !== undefined && child !== null && child !== false));
+  const present = children.flat(Infinity).filter((child) => child !== undefined && child !== null && child !== false);
+  element.append(...present.map(visible));
   return element;
 }
 
@@ -76,9 +87,16 @@ export function show(parent, ...children) {
 /** Wrap user-supplied text, which may be written from right to left. */
 export const own = (text, properties = {}) => h("bdi", { class: "own", ...properties }, text);
 
+/** Return the program, process id and host of a client, or nothing if they are unknown. */
+export function processText(process) {
+  if (!process) return undefined;
+  const place = [process.pid && `pid ${process.pid}`, process.host && `on ${process.host}`].filter(Boolean).join(" ");
+  return own(process.program && place ? `${process.program} (${place})` : process.program || place, { class: "own all" });
+}
+
 /** Announce `text` to screen readers. */
 export function announce(text) {
-  document.getElementById("news").textContent = text;
+  document.getElementById("news").textContent = visible(text);
 }
 
 // Numbers and times.
@@ -137,7 +155,7 @@ export function table(caption, columns, rows, empty, { matrix = false } = {}) {
   const cell = (content, at) => {
     const [title, kind] = columns[at];
     if (at === 0) return h("th", { scope: "row", role: "rowheader", class: kind }, content);
-    return h("td", { role: "cell", class: kind, "data-title": typeof title === "string" ? title : null }, content);
+    return h("td", { role: "cell", class: kind, "data-title": typeof title === "string" ? title : title.dataset?.title }, content);
   };
   const body = rows.map(({ key, cells }) => h("tr", { role: "row", "data-key": key }, cells.map(cell)));
   // The tabindex lets keyboard users scroll the table.

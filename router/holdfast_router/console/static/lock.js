@@ -4,11 +4,12 @@ import { act, askFor, reason } from "./actions.js";
 import { admin, orNote } from "./api.js";
 import { audit, auditTable } from "./audit.js";
 import { absolute, duration, elapsed, h, hint, note, number, own, panel, since, table } from "./dom.js";
-import { caller, locks, nameOfHolder } from "./locks.js";
+import { locks, nameOfHolder, origin } from "./locks.js";
 
 const PAST_SHOWN = 10;
 const PAST_SHOWN_MAX = 512;
 const AUDITED_SHOWN = 10;
+const DATE_MS_MAX = 8.64e15;
 const WHY = { free: "immediately", queued: "after waiting", stolen: "by stealing" };
 const ENDINGS = { expired: "lease expired", forced: "broken", session_ended: "session ended" };
 const MARKS = {
@@ -28,15 +29,15 @@ const modeOf = (one, lock) => [
 const sessionOf = (scope, { session }) =>
   session && (scope.me.prefix ? session.slice(0, 8) : h("a", { href: scope.to("sessions", { id: session }) }, session.slice(0, 8)));
 
-const ORIGIN = [["Key and address", "aligned"], ["Client"]];
-const origin = (one) => [caller(one) || "–", one.client ? String(one.client) : "–"];
+const ORIGIN = [["Process, key and address", "aligned"], ["Client"]];
+const originCells = (one) => [origin(one) || "–", one.client ? String(one.client) : "–"];
 
 function holders(scope, lock) {
   const rows = lock.holders.map((one) => ({
     key: String(one.token),
     cells: [
       nameOfHolder(one) || "–",
-      ...origin(one),
+      ...originCells(one),
       String(one.token),
       [elapsed(one.held_ms), h("small", { class: "below" }, ` since ${absolute(scope.kept.readAt - one.held_ms)}`)],
       duration(one.remaining_ms),
@@ -60,7 +61,7 @@ function queue(scope, lock, waiters) {
   const rows = waiters.map((one, at) => ({
     key: String(at),
     cells: [
-      own(`${at + 1}. ${one.metadata}`), ...origin(one), elapsed(one.waited_ms), modeOf(one, lock), sessionOf(scope, one),
+      own(`${at + 1}. ${one.metadata}`), ...originCells(one), elapsed(one.waited_ms), modeOf(one, lock), sessionOf(scope, one),
     ],
   }));
   const columns = [["Waiter", "aligned"], ...ORIGIN, ["Waiting for", "figure"], ["Mode"], ["Session"]];
@@ -74,7 +75,12 @@ function queue(scope, lock, waiters) {
 function marks(lock) {
   const rows = lock.marks.map((one) => ({
     key: one.kind,
-    cells: [one.kind, String(one.value), one.remaining_ms ? duration(one.remaining_ms) : "no limit", MARKS[one.kind]],
+    cells: [
+      one.kind,
+      one.kind === "window" && one.value <= DATE_MS_MAX ? absolute(one.value) : String(one.value),
+      one.remaining_ms ? duration(one.remaining_ms) : "no limit",
+      MARKS[one.kind],
+    ],
   }));
   return panel("Marks", table("Marks", [["Mark", "aligned"], ["Value", "figure"], ["Kept for", "figure"], ["Meaning"]], rows, ""));
 }
@@ -87,8 +93,8 @@ function history(scope, past) {
   const rows = past.map((one) => ({
     key: String(one.token),
     cells: [
-      since(scope.kept.readAt - one.ago_ms),
-      ...origin(one),
+      [since(scope.kept.readAt - one.ago_ms), one.metadata && h("small", { class: "below" }, own(one.metadata))],
+      ...originCells(one),
       String(one.token),
       elapsed(one.waited_ms),
       elapsed(one.held_ms),

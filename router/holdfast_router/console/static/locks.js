@@ -1,15 +1,18 @@
 // The Locks page, and the table cells that other pages share with it.
 
 import { admin } from "./api.js";
-import { duration, elapsed, field, h, number, own, table } from "./dom.js";
+import { duration, elapsed, field, h, number, own, processText, table } from "./dom.js";
 
 const PAGE = 100;
-const LIMIT_MAX = 1000;
 const EVERY_MS = 5000;
 
 /** Return the holder's metadata, or "an agent" for a delegated hold: the agent may not have reported which process, if any,
  * uses the lock. */
 export const nameOfHolder = (hold) => (hold.delegated ? "an agent" : hold.metadata && own(hold.metadata));
+
+/** Return the process of a holder or waiter, followed by its key and address. */
+export const origin = (one) =>
+  one.process ? [processText(one.process), h("small", { class: "below" }, caller(one))] : caller(one);
 
 /** Return the key and address of a holder or waiter. A cluster below level 4 does not record them. */
 export const caller = (one) =>
@@ -22,15 +25,16 @@ export function holder(lock, { brief = true } = {}) {
   const [first] = lock.holders;
   if (!first) return lock.closed_ms ? `closed for ${duration(lock.closed_ms)}` : "none";
   const others = lock.holder_count > 1 && ` and ${number(lock.holder_count - 1)} more`;
-  return [nameOfHolder(first) || first.address || `token ${first.token}`, others, !brief && h("small", { class: "below" }, caller(first))];
+  const name = nameOfHolder(first) || processText(first.process) || first.address || `token ${first.token}`;
+  return [name, others, !brief && h("small", { class: "below" }, caller(first))];
 }
 
 export const nameOf = (scope, lock) => h("a", { href: scope.to("lock", { name: lock.name }) }, own(lock.name));
 
-export function search(scope, id) {
+export function search(scope, id, kept = {}) {
   const submit = (event) => {
     event.preventDefault();
-    location.hash = scope.to(id, { prefix: event.target.elements.prefix.value });
+    location.hash = scope.to(id, { prefix: event.target.elements.prefix.value, ...kept });
   };
   const prefix = scope.params.prefix ?? scope.me.prefix;
   return h(
@@ -43,48 +47,76 @@ export function search(scope, id) {
 
 export const prefixOf = (scope) => scope.params.prefix ?? scope.me.prefix;
 
+/** Return the cursor of the page that is shown. The cursors of the earlier pages are kept for going back. */
+export const cursorOf = (scope) => scope.kept.cursors?.at(-1) ?? "";
+
+/** Return the buttons that turn the pages of a sorted list. `next` is the cursor of the next page, if there is one. */
+export function pager(scope, next) {
+  const { cursors = [] } = scope.kept;
+  const button = (text, to, enabled) => {
+    const onclick = () => {
+      scope.kept.cursors = to;
+      scope.reload();
+    };
+    return h("button", { type: "button", "data-key": text, disabled: !enabled, onclick }, text);
+  };
+  return (
+    Boolean(next || cursors.length) &&
+    h(
+      "div",
+      { class: "toolbar", "data-key": "pager" },
+      h("p", { class: "lead" }, `Page ${number(cursors.length + 1)}`),
+      button("Previous", cursors.slice(0, -1), cursors.length),
+      button("Next", [...cursors, next], next),
+    )
+  );
+}
+
+/** Return a warning if some groups are missing from a sorted list. */
+export const incomplete = (groups) =>
+  groups.length > 0 &&
+  h("p", { class: "note warn" }, `This list is partial: group ${groups.join(", ")} could not be read completely.`);
+
+const orderOf = (scope) => (scope.params.order === "age" ? "age" : "name");
+
+/** Return a column title that sorts the list. */
+function sorting(scope, title, order, arrow) {
+  const isChosen = orderOf(scope) === order;
+  const link = { href: scope.to("locks", { prefix: prefixOf(scope), order }), "aria-current": isChosen && "true", "data-title": title };
+  return h("a", link, title, isChosen && h("span", { "aria-hidden": "true" }, ` ${arrow}`));
+}
+
 export const locks = {
   id: "locks",
   title: "Locks",
   every: EVERY_MS,
-  async load(scope) {
-    const found = { locks: [], cursor: "" };
-    scope.kept.pages ??= 1;
-    // A page may be short or empty when the list spans several groups.
-    do {
-      const limit = Math.min(PAGE * scope.kept.pages, LIMIT_MAX);
-      const page = await admin("lock.list", { tenant: scope.asked, prefix: prefixOf(scope), limit, cursor: found.cursor });
-      found.locks.push(...page.locks);
-      found.cursor = page.cursor;
-    } while (found.cursor && found.locks.length < PAGE * scope.kept.pages);
-    return found;
-  },
-  view(scope, { locks, cursor }) {
-    const more = () => {
-      scope.kept.pages += 1;
-      scope.reload();
-    };
-    // The router returns the locks group by group, so sort them by name.
-    const sorted = [...locks].sort((one, other) => (one.name < other.name ? -1 : 1));
-    const rows = sorted.map((lock) => ({
+  load: (scope) =>
+    admin("lock.list", { tenant: scope.asked, prefix: prefixOf(scope), limit: PAGE, order: orderOf(scope), cursor: cursorOf(scope) }),
+  view(scope, { locks, cursor, incomplete_groups }) {
+    const rows = locks.map((lock) => ({
       key: lock.name,
       cells: [
         nameOf(scope, lock),
         holder(lock),
-        lock.holders[0] && caller(lock.holders[0]),
+        lock.holders[0] && (nameOfHolder(lock.holders[0]) ? origin : caller)(lock.holders[0]),
         heldFor(lock),
         lock.waiters ? number(lock.waiters) : "",
         [...(lock.holders.some((one) => one.tree) ? ["tree"] : []), ...lock.marks.map((one) => one.kind)].join(", "),
       ],
     }));
-    const columns = [["Name", "wide"], ["Holder"], ["Key and address"], ["Held for", "figure"], ["Waiting", "figure"], ["Tree, marks"]];
-    const empty = prefixOf(scope)
-      ? "No locks with this prefix are in use."
-      : "No locks are in use. To acquire a lock, run: holdfast lock deploy -- sleep 60";
+    const columns = [
+      [sorting(scope, "Name", "name", "↑"), "wide"], ["Holder"], ["Client"], [sorting(scope, "Held for", "age", "↓"), "figure"],
+      ["Waiting", "figure"], ["Tree, marks"],
+    ];
+    let empty = "No locks are in use. To acquire a lock, run: holdfast lock deploy -- sleep 60";
+    if (prefixOf(scope)) empty = "No locks with this prefix are in use.";
+    if (orderOf(scope) === "age") empty = "No such locks are held.";
+    if (cursorOf(scope)) empty = "There are no further locks.";
     return [
-      search(scope, "locks"),
+      search(scope, "locks", scope.params.order ? { order: orderOf(scope) } : {}),
+      incomplete(incomplete_groups),
       table("Locks in use", columns, rows, empty),
-      cursor && h("button", { type: "button", onclick: more }, "Show more"),
+      pager(scope, cursor),
     ];
   },
 };

@@ -2,10 +2,13 @@
 
 import { act, askFor, reason } from "./actions.js";
 import { admin } from "./api.js";
-import { ACTIONS, duration, h, number, own, table } from "./dom.js";
+import { ACTIONS, duration, h, number, own, processText, table } from "./dom.js";
+import { cursorOf, incomplete, pager } from "./locks.js";
 
-const PAGE = 500;
-const SHOWN = 200;
+const PAGE = 100;
+
+/** Return the cursor from which the list starts with this session id. */
+const justBefore = (id) => (/^[0-9a-f]{32}$/.test(id) && /[^0]/.test(id) ? (BigInt(`0x${id}`) - 1n).toString(16).padStart(32, "0") : "");
 
 /** Merge the parts of each session into one row. */
 function whole(parts) {
@@ -17,6 +20,7 @@ function whole(parts) {
       known.waiting += part.waiting;
       known.remaining_ms = Math.min(known.remaining_ms, part.remaining_ms);
       known.metadata ||= part.metadata;
+      known.process ??= part.process;
     } else {
       found.set(part.session, { ...part });
     }
@@ -31,26 +35,17 @@ export const sessions = {
   // A session may hold locks with any prefix, so keys that are limited to a prefix cannot use this page.
   allowed: (me) => !me.prefix,
   async load(scope) {
-    const parts = [];
-    let cursor = "";
-    scope.kept.shown ??= SHOWN;
-    do {
-      const page = await admin("session.list", { tenant: scope.asked, limit: PAGE, cursor });
-      parts.push(...page.sessions);
-      cursor = page.cursor;
-    } while (cursor && parts.length < 10 * scope.kept.shown);
-    const all = whole(parts).filter((one) => !scope.params.id || one.session === scope.params.id);
-    return { all: all.sort((one, other) => other.held - one.held), isWhole: !cursor };
+    const { id } = scope.params;
+    const asked = id ? { limit: 1, cursor: justBefore(id) } : { limit: PAGE, cursor: cursorOf(scope) };
+    const page = await admin("session.list", { tenant: scope.asked, order: "id", ...asked });
+    return { ...page, all: whole(page.sessions).filter((one) => !id || one.session === id) };
   },
-  view(scope, { all, isWhole }) {
-    const more = () => {
-      scope.kept.shown += SHOWN;
-      scope.reload();
-    };
-    const rows = all.slice(0, scope.kept.shown).map((one) => ({
+  view(scope, { all, cursor, incomplete_groups }) {
+    const rows = all.map((one) => ({
       key: one.session,
       cells: [
         [one.metadata ? [own(one.metadata), " "] : "", h("small", {}, one.session)],
+        processText(one.process) ?? "–",
         number(one.held),
         number(one.waiting),
         duration(one.ttl_ms),
@@ -64,15 +59,16 @@ export const sessions = {
       ],
     }));
     const columns = [
-      ["Session", "wide"], ["Holds", "figure"], ["Waiting", "figure"], ["TTL", "figure"], ["Expires in", "figure"], ACTIONS,
+      ["Session", "wide"], ["Process"], ["Holds", "figure"], ["Waiting", "figure"], ["TTL", "figure"], ["Expires in", "figure"], ACTIONS,
     ];
     const empty = scope.params.id
       ? "This session has ended."
       : "There are no sessions. A session lets a program renew many locks with a single lease.";
     return [
       scope.params.id && h("p", {}, h("a", { href: scope.to("sessions") }, "Show all sessions")),
-      table("Sessions", columns, rows, empty),
-      (!isWhole || all.length > rows.length) && h("button", { type: "button", onclick: more }, "Show more"),
+      incomplete(incomplete_groups),
+      table("Sessions", columns, rows, cursorOf(scope) ? "There are no further sessions." : empty),
+      !scope.params.id && pager(scope, cursor),
     ];
   },
 };

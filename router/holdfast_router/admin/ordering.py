@@ -1,0 +1,142 @@
+"""Lists of locks and sessions that are sorted over all groups. Each page merges the first rows of every group.
+
+A group that cannot be read is named in the result instead of failing the request, because lists are needed most during
+an incident. The request fails only if no group can be read.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import re
+import time
+from collections.abc import Awaitable, Callable
+from heapq import merge
+from itertools import groupby, islice
+from typing import Any, Final, NamedTuple, TypeVar
+
+from msgspec.structs import replace
+
+from holdfast.protocol.errors import HoldfastError, InvalidArgument
+from holdfast.protocol.frames import LockView, Options, RankedPage, Ranking, SessionPage, SessionView, encode
+from holdfast.protocol.limits import LIST_PAGE_MAX
+
+READS_MAX = 100  # not Final, so that tests can lower it
+"""The most reads of one group for one page. They cover about a million locks."""
+
+T = TypeVar("T")
+Read = Callable[[int, Options], Awaitable[T]]
+Grant = tuple[int, int]
+"""The time on a group's clock and the token of a lock's oldest grant. Clocks of different groups are unrelated."""
+
+_NAME_CURSOR: Final = "name:"
+_AGE_CURSOR: Final = re.compile(r"age(:[0-9]{1,5}\.[0-9]{1,18}\.[0-9]{1,18})+")
+_BAD_CURSOR: Final = "invalid cursor: pass the cursor that the previous page in this order returned"
+
+
+class _Ranked(NamedTuple):
+    rank: Any
+    """The lock's name or :data:`Grant`, by which it is sorted within its group."""
+    overall: Any
+    """The lock's name or the time of its grant on the router's clock, by which the groups are merged."""
+    group: int
+    view: LockView
+
+
+async def ordered_locks(
+    groups: list[int], read: Read[RankedPage], cursor: str, limit: int, *, by_age: bool
+) -> tuple[list[LockView], str, list[int]]:
+    """Return a page of locks, the cursor of the next page, and the groups that could not be read completely."""
+    after_name, after_grants = (None, _grants_in(cursor)) if by_age else (_name_in(cursor), {})
+    found = await _of_each(
+        groups, lambda group: _first_locks(read, group, Ranking(limit + 1, by_age, after_grants.get(group, after_name)))
+    )
+    incomplete = [group for group in groups if group not in found or not found[group][1]]
+    rows = list(islice(merge(*(rows for rows, _ in found.values()), key=lambda row: row.overall), limit + 1))
+    page = rows[:limit]
+    if len(rows) <= limit:
+        cursor = ""
+    elif by_age:
+        after_grants.update((row.group, row.rank) for row in page)
+        cursor = "age" + "".join(f":{group}.{since}.{token}" for group, (since, token) in after_grants.items())
+    else:
+        cursor = _NAME_CURSOR + page[-1].view.name
+    return [row.view for row in page], cursor, incomplete
+
+
+async def _first_locks(read: Read[RankedPage], group: int, ranking: Ranking) -> tuple[list[_Ranked], bool]:
+    """Return a group's first locks, and whether all its names were scanned.
+
+    The ranking is applied here too, because it spans several reads and because older nodes return every lock.
+    """
+    after = ranking.after
+    best: list[_Ranked] = []
+    cursor = ""
+    for _ in range(READS_MAX):
+        page = await read(group, Options(cursor=cursor, limit=LIST_PAGE_MAX, change=encode(ranking)))
+        now_ms = time.monotonic() * 1000
+        for view in page.locks:
+            del view.holders[1:]
+            if not ranking.by_age:
+                best.append(_Ranked(view.name, view.name, group, view))
+            elif view.holders:
+                holder = view.holders[0]
+                since = 0 if page.clock_ms is None else page.clock_ms - holder.held_ms
+                best.append(_Ranked((since, holder.token), now_ms - holder.held_ms, group, view))
+        best = sorted((row for row in best if after is None or row.rank > after), key=lambda row: row.rank)
+        del best[ranking.count :]
+        if len(best) == ranking.count:
+            ranking = replace(ranking, before=best[-1].rank)
+        if not (cursor := page.cursor):
+            break
+    return best, not cursor
+
+
+def _name_in(cursor: str) -> str:
+    if cursor and not cursor.startswith(_NAME_CURSOR):
+        raise InvalidArgument(_BAD_CURSOR)
+    return cursor.removeprefix(_NAME_CURSOR)
+
+
+def _grants_in(cursor: str) -> dict[int, Grant]:
+    if cursor and not _AGE_CURSOR.fullmatch(cursor):
+        raise InvalidArgument(_BAD_CURSOR)
+    places = (map(int, place.split(".")) for place in cursor.split(":")[1:])
+    return {group: (since, token) for group, since, token in places}
+
+
+async def ordered_sessions(
+    groups: list[int], read: Read[SessionPage], cursor: str, limit: int
+) -> tuple[list[tuple[int, SessionView]], str, list[int]]:
+    """Return the (group, part) pairs of a page of sessions, the next cursor, and the groups that could not be read."""
+    pages = await _of_each(groups, lambda group: read(group, Options(cursor=cursor, limit=limit)))
+    missing = [group for group in groups if group not in pages]
+    every = merge(*([(group, view) for view in page.sessions] for group, page in pages.items()), key=_id_of)
+    has_more = any(page.cursor for page in pages.values())
+    parts: list[tuple[int, SessionView]] = []
+    for count, (_, session) in enumerate(groupby(every, _id_of)):
+        if count == limit or len(parts) >= LIST_PAGE_MAX:
+            has_more = True
+            break
+        parts += session
+    return parts, _id_of(parts[-1]).hex() if has_more else "", missing
+
+
+def _id_of(part: tuple[int, SessionView]) -> bytes:
+    return part[1].session
+
+
+async def _of_each(groups: list[int], read: Callable[[int], Awaitable[T]]) -> dict[int, T]:
+    """Read all groups at once, and return the results of those that responded. Raise if none did."""
+    found: dict[int, T] = {}
+    errors: list[HoldfastError] = []
+
+    async def attempt(group: int) -> None:
+        try:
+            found[group] = await read(group)
+        except HoldfastError as error:
+            errors.append(error)
+
+    await asyncio.gather(*map(attempt, groups))
+    if errors and not found:
+        raise errors[0]
+    return dict(sorted(found.items()))
