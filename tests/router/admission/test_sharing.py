@@ -224,22 +224,18 @@ def test_routers_stay_within_the_bound_whatever_happens_to_messages(seed):
     assert world.largest_excess(rate) <= max(burst, routers) + rate * (SLACK_S + LOAN_S)
 
 
-def test_tokens_that_arrive_late_are_discarded():
-    world = World(2, 10, 100)
+@pytest.mark.parametrize(("delay_s", "arrive"), [(0.1, True), (0.2, False)])
+def test_tokens_that_arrive_late_are_discarded(delay_s, arrive):
+    world = World(2, 1, 100)
     router = world.routers[0]
-    world.delay = lambda: 6.0
+    world.delay = lambda: delay_s
     for _ in range(51):
         router.send(1, lambda decision: None)
-    world.run(1.9)
-    router.limiter.charge(1, 1)
-    for _ in range(21):
-        world.run(0.5)
-        router.limiter.charge(1, 10)
-    assert router.local.share_status(1, world.quotas[1]).remaining == 0
-    assert router.local.bucket(1, world.quotas[1], world.now).tokens < -40
+    world.run(1)
+    assert (router.local.share_status(1, world.quotas[1]).remaining > 40) is arrive
 
 
-def test_priority_operations_at_one_router_use_up_the_rate_at_the_others():
+def test_router_borrows_to_pay_for_priority_operations():
     world = World(2, 100, 10)
     renewing, acquiring = world.routers
 
@@ -277,7 +273,8 @@ def test_routers_that_need_more_operations_in_flight_divide_the_quota():
     world, held = World(3, 10_000, 10_000, in_flight=30), defaultdict(int)
 
     def fill(router):
-        router.limiter.ended(1, held.pop(router), 0.0) if router in held else None
+        if router in held:
+            router.limiter.ended(1, held.pop(router), 0.0)
         while (decision := router.limiter.ask(1, 1)) is None:
             held[router] += 1
         assert (decision.quota, decision.limit) == (IN_FLIGHT, 30)
