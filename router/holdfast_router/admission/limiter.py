@@ -278,7 +278,8 @@ class LocalLimiter:
         self.widened: set[int] = set()
         """The tenants whose buckets are larger by :data:`SLACK_S`."""
         self.on_lent: Callable[[int, Quotas, int], None] = lambda tenant, quotas, tokens: None
-        """Receives the number of tokens that this router has lent."""
+        """Receives the number of tokens that borrowers have used: those that this router has lent, and its part of
+        those that they have earned themselves."""
         self._buckets: dict[int, TokenBucket] = {}
         self._quotas: dict[int, Quotas] = {}
         """The quotas from which each tenant's bucket was sized."""

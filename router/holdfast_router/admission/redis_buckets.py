@@ -111,7 +111,7 @@ class RedisBuckets:
         self._local.bucket(tenant, quotas, now).set(tokens / self._local.routers, now)
 
     def _lent(self, tenant: int, quotas: Quotas, tokens: int) -> None:
-        """Take the tokens that a router without Redis has borrowed out of the shared bucket."""
+        """Take the tokens that a router without Redis has used out of the shared bucket."""
         if self.shared:
             self._tokens.charge(tenant, quotas, tokens)
 

@@ -290,6 +290,8 @@ class Sharing:
         if now < account.lends_from:
             return Loan(0.0, 0.0, 0.0)
         account.borrowers = {other: at for other, at in account.borrowers.items() if now - at < KEPT_S / 2}
+        # The borrower has also used up its own share since its last request. Each lender reports a part of that.
+        earned = bucket.rate * (now - account.borrowers.get(borrower, now)) / max(len(self._lenders), 1)
         account.borrowers[borrower] = now
         # A bucket holds at least one token even if its share of the burst is smaller. That extra part is not lent.
         kept = max(1.0 - quotas.burst / self._local.routers, 0.0)
@@ -298,7 +300,7 @@ class Sharing:
         spare = max(bucket.tokens - kept, 0.0)
         tokens = min(wanted, spare)
         bucket.tokens -= tokens
-        whole, account.unreported = divmod(account.unreported + tokens, 1.0)
+        whole, account.unreported = divmod(account.unreported + tokens + earned, 1.0)
         if whole:
             self._local.on_lent(tenant, quotas, int(whole))
         return Loan(tokens, spare - tokens, max(bucket.rate - account.own_rate, 0.0) / len(account.borrowers))

@@ -262,6 +262,14 @@ def test_tenants_within_their_share_cause_no_messages_and_busy_ones_leave_no_tim
     assert not any(each.local.widened for each in world.routers)
 
 
+def test_lenders_report_all_that_a_borrower_uses_so_that_redis_can_be_charged():
+    world, reported = World(3, 90, 9), []
+    for lender in world.routers[1:]:
+        lender.local.on_lent = lambda tenant, quotas, tokens: reported.append(tokens)
+    world.client(lambda: world.routers[0])
+    assert world.rate(5) == pytest.approx(sum(reported) / 5, rel=0.05)
+
+
 def test_rate_limit_status_describes_the_whole_quota():
     world = World(3, 30, 60)
     world.routers[0].send(5, lambda decision: None)
