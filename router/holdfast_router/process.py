@@ -229,6 +229,7 @@ class Router:
             on_watch=self._requests.on_watch,
             on_status=self._status.on_asked,
             on_admin=self._requests.on_admin,
+            on_rejected=self._requests.on_rejected,
             on_closed=self._requests.on_gone,
         )
 

@@ -11,11 +11,13 @@ from holdfast_router.meta.reporter import KeyReporter
 from holdfast_router.traces.recent import RecentTraces, Trace
 from holdfast_shard.machine import key_use
 from holdfast_shard.machine.key_use import KeyUse
+from holdfast_shard.machine.lock_table import LockTable
 
 from .mutant import Mutant, Promise, Selection, Simulation, patch
 
 _TRACES = Selection(("tests/router/test_traces.py",))
 _KEY_USE = Selection(("tests/shard/machine/test_key_use.py",))
+_FAILURES = Selection(("tests/shard/machine/test_failures.py",))
 _REPORTS = Selection(("tests/router/meta/test_key_reports.py",))
 
 _LATEST, _FIND, _ADD, _ROWS, _SEND = RecentTraces.latest, RecentTraces.find, KeyUse.add, KeyUse.rows, KeyReporter._send
@@ -48,6 +50,12 @@ async def _renumbers(self: KeyReporter) -> None:
 
 
 MUTANTS = (
+    Mutant(
+        "usage: failed waits are not counted",
+        Promise.COUNTED,
+        patch(LockTable, "note_failed_wait", lambda self, waiter, reason: None),
+        (_FAILURES,),
+    ),
     Mutant("traces: listed for every tenant", Promise.APART, patch(RecentTraces, "latest", _lists_all), (_TRACES,)),
     Mutant("traces: found by another tenant", Promise.APART, patch(RecentTraces, "find", _finds_any), (_TRACES,)),
     Mutant("usage: a repeated report counts twice", Promise.COUNTED, patch(KeyUse, "add", _adds_again), (_KEY_USE,)),

@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import os
 import re
 from uuid import uuid4
 
@@ -10,10 +11,11 @@ import pytest
 
 import holdfast
 import holdfast.admin
-from holdfast.errors import LockTimeout, Unavailable
+from holdfast.errors import Forbidden, LockTimeout, Unavailable
 from holdfast_router import tenant_metrics
 from tests.router.routers import OTHER, PREFIXED, Node
 from tests.support.polling import until
+from tests.system.integration.running import HOLDFAST
 
 
 @pytest.fixture(scope="module")
@@ -173,3 +175,29 @@ async def test_read_key_sees_the_operations_of_no_other_key(shop):
     await shop.request("v1/acquire", name="a")
     text = (await shop.request("metrics", key=made.api_key)).text
     assert set(re.findall(r'key="(\w+)"', text)) == {made.key.id}
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("through_agent", [False, True])
+async def test_operations_that_a_client_or_agent_forbids_itself_are_counted(shop, through_agent, tmp_path):
+    made = await shop.operator.create_key(shop.id, prefix="jobs/")
+    url, socket = f"holdfast://{shop.routers[0].address}", tmp_path / "agent.sock"
+    async with contextlib.AsyncExitStack() as stack, asyncio.timeout(60):
+        if through_agent:
+            agent = await asyncio.create_subprocess_exec(
+                HOLDFAST, "agent", "--listen", str(socket), env={**os.environ, "HOLDFAST_URL": url}
+            )
+            stack.push_async_callback(agent.wait)
+            stack.callback(agent.terminate)
+            await until(socket.exists, 60)
+            url = f"holdfast+unix://{socket}"
+        client = await stack.enter_async_context(holdfast.connect(url, made.api_key, timeout=20))
+        for _ in range(3):
+            with pytest.raises(Forbidden):
+                await client.lock("other").acquire()
+        async with client.lock("jobs/a"):
+            with pytest.raises(LockTimeout):
+                await asyncio.ensure_future(client.lock("jobs/a", wait=0.1).acquire())
+        while (usage := await shop.usage()).refusals["forbidden"] < 3:
+            await asyncio.sleep(0.1)
+    assert (usage.refusals["forbidden"], usage.timeouts) == (3, 1)

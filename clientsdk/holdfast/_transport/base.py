@@ -339,6 +339,8 @@ class Connector:
     def _connected(self, welcome: Welcome, peer: str) -> None:
         self.core.finds_deadlocks = welcome.finds_deadlocks
         self.core.start(welcome.tenant, welcome.signing_key, welcome.role, welcome.prefix)
+        self.core.local_refusals.is_accepted = welcome.counts_refusals
+        self.core.local_refusals.report(self.core)
         self._refusal = None
         self.log(logging.INFO, "connected to %s", peer)
         self._tell_listeners(connected=True)

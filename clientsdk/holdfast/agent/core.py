@@ -380,6 +380,7 @@ class Process(Holder):
             pending = map(attrgetter("name"), self.asked.values())  # mypyc would evaluate a generator at once.
             if not self._asked_by_group.admit(self.upstream.core, asked.name, pending, REQUESTS_MAX):
                 text = f"too many pending acquires for this process in one group (limit: {REQUESTS_MAX})"
+                self.upstream.core.local_refusals.add(self.upstream.core, "overloaded")
                 raise Overloaded(text, 1000)
         self.upstream.check_acquire(asked.name, asked.options)
         for predecessor in self.predecessors:

@@ -10,7 +10,7 @@ from math import inf
 from random import Random
 from typing import Final, Protocol
 
-from holdfast.errors import ClientClosed, HoldfastError, Unavailable
+from holdfast.errors import ClientClosed, Forbidden, HoldfastError, Unavailable
 from holdfast.protocol.errors import Code
 from holdfast.protocol.frames import Kind, Options, Reason, decode_events
 from holdfast.protocol.limits import SLOTS
@@ -22,6 +22,7 @@ from holdfast.protocol.tenants import KeyRole, Principal
 from .channel import WriteChannel
 from .clocks import Clocks
 from .lease import AbstractHold, GroupClient, Lease
+from .local_refusals import LocalRefusals
 from .runtime import REQUEST_MAX, Driver, Receiver, Runtime, Waiter, Wheel, fail, settle
 from .saved import SavedClient, SavedGroup
 
@@ -111,6 +112,7 @@ class ClientCore(Runtime):
         """
         self._may_acquire = False
         """Whether the API key may acquire every lock, provided that the acquire has no options."""
+        self.local_refusals = LocalRefusals()
         self.finds_deadlocks = False
         """Whether the connected router accepts reports of waits."""
         self.on_queued: Callable[[], None] | None = None
@@ -478,7 +480,11 @@ class ClientCore(Runtime):
         The client checks this before sending, because a router would reject the whole batch.
         """
         if self._key is not None:
-            check_operations(self._key, bytes((kind,)), (name,), {} if options is None else {0: options})
+            try:
+                check_operations(self._key, bytes((kind,)), (name,), {} if options is None else {0: options})
+            except Forbidden:
+                self.local_refusals.add(self, "forbidden")
+                raise
 
     def check_acquire(self, name: str, options: Options | None) -> None:
         """Raise :class:`ClientClosed` if the client is closing, or :class:`Forbidden` if the acquire is not allowed."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import enum
 from collections.abc import Callable
+from typing import Annotated, Final, Literal
 
 import msgspec
 
@@ -76,6 +77,9 @@ class Msg(enum.IntEnum):
     """Router to node: its own :class:`holdfast.protocol.relay.RouterRecord`. Node to router: a list of all of them."""
     RELAY = 26
     """Router to node, and that node to other routers: :class:`holdfast.protocol.relay.Relayed`."""
+    REJECTED = 27
+    """SDK to router, if its WELCOME has ``counts_refusals``: the number of operations that the client has rejected
+    itself, by cause. There is no response."""
     WAITS = 30
     """SDK to router, if its WELCOME has ``finds_deadlocks``: :class:`holdfast.protocol.deadlocks.WaitReport`."""
     DEADLOCK = 31
@@ -133,6 +137,8 @@ class Welcome(Struct, array_like=True):
     wall_ms: int = 0
     finds_deadlocks: bool = False
     """Whether the router accepts WAITS messages."""
+    counts_refusals: bool = False
+    """Whether the router accepts REJECTED messages."""
 
     def __repr__(self) -> str:
         return redacted(self, "signing_key")
@@ -277,6 +283,10 @@ class Watched(Struct, array_like=True):
 decode_hello = decoder(Hello)
 decode_welcome = decoder(Welcome)
 decode_refusal = decoder(Refusal)
+LOCAL_REFUSALS_MAX: Final = 1_000_000
+"""The highest count in one REJECTED message."""
+_LocalRefusals = dict[Literal["forbidden", "overloaded"], Annotated[int, msgspec.Meta(ge=0, le=LOCAL_REFUSALS_MAX)]]
+decode_local_refusals = decoder(_LocalRefusals)
 decode_level = decoder(int)
 decode_tenants = decoder(list[int])
 decode_tenant_ids = decoder(dict[int, str])

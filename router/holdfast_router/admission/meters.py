@@ -74,7 +74,10 @@ class KeyMeter:
     def refused(self, refusal: Refusal, operations: int = 1) -> bool:
         """Count failed operations if the cause is a quota, overload, an outage or a missing permission. Return whether
         they were counted."""
-        cause = _CAUSES.get(refusal.code, refusal.quota)
+        return self.count(_CAUSES.get(refusal.code, refusal.quota), operations)
+
+    def count(self, cause: str, operations: int) -> bool:
+        """Count failed operations if ``cause`` is one of ``ROUTER_CAUSES``. Return whether it is."""
         if cause in self.refusals:
             self.refusals[cause] += operations
             self._of_tenant.all[cause] += operations

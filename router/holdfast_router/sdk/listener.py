@@ -96,6 +96,7 @@ class ClientListener:
         on_watch: Callable[[ClientConnection, int, int, bytes], None],
         on_status: Callable[[ClientConnection, int], None],
         on_admin: Callable[[ClientConnection, int, bytes], None],
+        on_rejected: Callable[[ClientConnection, bytes], None],
         on_closed: Callable[[ClientConnection], None],
     ) -> None:
         self._directory = directory
@@ -108,6 +109,7 @@ class ClientListener:
         self._on_watch = on_watch
         self._on_status = on_status
         self._on_admin = on_admin
+        self._on_rejected = on_rejected
         self._on_gone = on_closed
         self._loop = asyncio.get_running_loop()
         self._callers: dict[Connection, ClientConnection] = {}
@@ -201,6 +203,8 @@ class ClientListener:
             self._on_status(caller, request)
         elif kind == Msg.ADMIN:
             self._on_admin(caller, request, body)
+        elif kind == Msg.REJECTED:
+            self._on_rejected(caller, body)
         elif kind == Msg.PING:
             connection.send(Msg.PONG, 0, request, b"")
         else:
@@ -295,6 +299,7 @@ class ClientListener:
             signing_key=self._signing_key_of(principal.tenant),
             role=principal.role,
             prefix=principal.prefix,
+            counts_refusals=True,
         )
         connection.send(Msg.WELCOME, 0, 0, encode(welcome))
         connection.send(Msg.TABLE, 0, 0, encode(meta.table))

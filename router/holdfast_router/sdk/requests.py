@@ -26,7 +26,15 @@ from holdfast.protocol.frames import (
 )
 from holdfast.protocol.levels import COORDINATING
 from holdfast.protocol.limits import DEADLINE_MS_MAX, OPERATIONS_PER_BATCH_MAX, SLOTS
-from holdfast.protocol.messages import Msg, Refusal, SlotTable, WatchRequest, decode_watch, refusal_of
+from holdfast.protocol.messages import (
+    Msg,
+    Refusal,
+    SlotTable,
+    WatchRequest,
+    decode_local_refusals,
+    decode_watch,
+    refusal_of,
+)
 from holdfast.protocol.names import check_name, slot_of, tag_of
 from holdfast.protocol.permissions import check_operations, check_permission, check_tenant
 from holdfast.protocol.tenants import KeyRole, Principal
@@ -406,6 +414,18 @@ class Requests:
         assert caller.principal is not None, "requests are accepted only after the handshake"
         self._limiter.charge(caller.principal.tenant, 1)
         self._auditor.on_call(caller, request, body)
+
+    def on_rejected(self, caller: ClientConnection, body: bytes) -> None:
+        """Count the operations that a client has rejected itself. The report costs one operation."""
+        assert caller.principal is not None, "requests are accepted only after the handshake"
+        self._limiter.charge(caller.principal.tenant, 1)
+        try:
+            counts = decode_local_refusals(body)
+        except UNREADABLE:
+            return  # This message never gets a response.
+        for cause, operations in counts.items():
+            caller.meter.count(cause, operations)
+        caller.meter.seen(caller.host, self._loop.time())
 
     def on_gone(self, caller: ClientConnection) -> None:
         if caller.principal is not None:

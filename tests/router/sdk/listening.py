@@ -42,6 +42,7 @@ class Router:
             on_watch=lambda caller, group, request, body: None,
             on_status=lambda caller, request: None,
             on_admin=lambda caller, request, body: self._change(caller),
+            on_rejected=lambda caller, body: None,
             on_closed=lambda caller: None,
         )
 
