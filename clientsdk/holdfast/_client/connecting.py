@@ -11,6 +11,7 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Any, Literal, NoReturn, cast
 
 from holdfast._client.client import Client
+from holdfast._client.deadlocks import check_on_deadlock, watch_deadlocks
 from holdfast._transport.agent_tasks import LinkWithAgent
 from holdfast._transport.aio import Link
 from holdfast._transport.origins import Origin, Way
@@ -90,6 +91,7 @@ def connect(
     telemetry: Telemetry | bool = True,
     held_by: Literal["client", "agent"] | None = None,
     process: ProcessInfo | Literal[False] | None = None,
+    on_deadlock: Literal["warn", "raise"] = "warn",
 ) -> Connecting:
     """Connect to the lock service with asyncio.
 
@@ -115,6 +117,8 @@ def connect(
         process: The host, process id and program that others see for this client's locks and sessions. Pass a
             :class:`holdfast.ProcessInfo` to replace them, or ``False`` to withhold them. The default is this process,
             as changed by ``HOLDFAST_PROCESS``.
+        on_deadlock: What happens to an acquire that is part of a deadlock. With ``"warn"``, the client logs a warning
+            and keeps waiting. With ``"raise"``, one waiter of the cycle also gets a ``Deadlock`` error.
 
     Returns:
         An awaitable and asynchronous context manager that gives the :class:`Client`.
@@ -127,10 +131,13 @@ def connect(
     """
     check_telemetry(telemetry)
     wants_agent = is_held_by_agent(held_by)
+    check_on_deadlock(on_deadlock)
     origin = Origin(partial(way_to_service, url, api_key, timeout, tls), timeout_s_of(timeout), telemetry, process)
     link = LinkWithAgent(*origin.way) if wants_agent and origin.way[0].agent else Link(*origin.way)
     link.describe(origin.process())
     add_reporter(link, telemetry)
+    origin.on_deadlock = on_deadlock
+    watch_deadlocks(link, on_deadlock)
     connecting = Connecting(link, lazy=lazy)
     origin.register(connecting._client, link)
     return connecting

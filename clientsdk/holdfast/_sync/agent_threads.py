@@ -18,6 +18,7 @@ from math import inf
 from typing import TYPE_CHECKING, Any, Final, TypeVar, cast
 from weakref import WeakSet
 
+from holdfast._client import deadlocks
 from holdfast._transport.agent_socket import AgentConnection
 from holdfast._transport.base import log
 from holdfast._transport.blocking import call_program
@@ -106,6 +107,7 @@ class AgentLink:
         self._throttle_log = ThrottleLog(boottime_ms, self.log)
         self.core = AgentCore(self, encode(hello), timeout_s * 1000, clock=boottime_ms, wall=wall_ms, process=PROCESS)
         self.core.on_connection = self._tell_listeners
+        deadlocks.register(self)
         self.reporter = reporter_of(telemetry, boottime_ms, self.log)
         if self.reporter is not None:
             self.core.on_retry = self.reporter.retried
@@ -145,9 +147,18 @@ class AgentLink:
                 self._timing.release()
 
     async def dial(self, limit_ms: float, on_lost: Callable[[Lost], None]) -> Connection:
-        connection = AgentConnection(self.path, limit_ms / 1000, on_lost, self._throttle_log.note)
+        connection = AgentConnection(self.path, limit_ms / 1000, on_lost, self._throttle_log.note, self._report_waits)
         self._connections.add(connection)
         return connection
+
+    def _report_waits(self) -> None:
+        """Let the router transport report this thread's wait. Raise ``Deadlock`` if the wait must fail."""
+        if self.core.asked and not self.core.closing and deadlocks.holds_locks():
+            link = self._service.link
+            if isinstance(reporter := getattr(link, "wait_reporter", None), deadlocks.WaitReporter):
+                reporter.raise_if_chosen()
+                reporter.agent = self.core
+                link.surely(reporter.start)
 
     async def pause(self, delay_ms: float) -> None:
         time.sleep(delay_ms / 1000)  # noqa: ASYNC251 - the steps of this transport block

@@ -18,6 +18,7 @@ from . import admin, contention, inspect, servers, tenants
 from .agent import agent
 from .bench import bench
 from .certs import certs
+from .deadlocks import deadlocks
 from .exits import Exit, Signalled, Stop, exit_of
 from .lock import lock
 from .output import note, prepare_output
@@ -61,6 +62,7 @@ program.command(name="list", rich_help_panel=LOCKS)(inspect.list_)
 program.command(rich_help_panel=LOCKS)(inspect.check)
 program.command(name="break", rich_help_panel=LOCKS)(inspect.break_)
 program.command(rich_help_panel=LOCKS)(contention.top)
+program.command(rich_help_panel=LOCKS)(deadlocks)
 inspect.locks.command()(contention.history)
 program.add_typer(inspect.locks, name="locks", rich_help_panel=LOCKS)
 program.command(cls=CommandRunner, rich_help_panel=SERVERS)(up)

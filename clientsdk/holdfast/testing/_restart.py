@@ -11,6 +11,7 @@ from functools import partial
 from typing import Any, Final, TypeVar
 
 from holdfast._client.client import Client
+from holdfast._client.deadlocks import watch_deadlocks
 from holdfast._client.recipes.claims import History
 from holdfast._sync.process import ProcessClient, ThreadLink
 from holdfast._transport import confinement
@@ -116,6 +117,7 @@ class Restarter:
             link = router = make(BlockingLink, origin)
             router.describe(origin.process())
             add_reporter(router, origin.telemetry, defers=True)
+            watch_deadlocks(router, origin.on_deadlock)
         while process is holder and self._listeners:
             link.listen(self._listeners.pop(0))
         if self._connects:
@@ -130,6 +132,7 @@ class Restarter:
         link: Link = self._link_class(*origin.way) if self._make is None else self._make(Link, origin)
         link.describe(origin.process())
         add_reporter(link, origin.telemetry)
+        watch_deadlocks(link, origin.on_deadlock)
         link.origin, link._listeners = origin, old._listeners
         link.waiter = partial(_first_waiter, link)
         self._link = link
