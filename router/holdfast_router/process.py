@@ -32,11 +32,13 @@ from .admission.limiter import LocalLimiter, RateLimiter, SharedLimiter
 from .admission.priority import PriorityBudgets
 from .admission.sharing import Sharing
 from .console.service import Console
+from .deadlocks.detector import CURRENT_TEXT, DETECTED_TEXT, Deadlocks
 from .dispatch.groups import Groups
 from .dispatch.nodes import NodeConnections
 from .dispatch.records import Outcome
 from .grpc import GrpcServer
 from .http.server import HttpServer
+from .meta.client import InternalClient
 from .meta.directory import Directory, MetaWatchdog
 from .meta.upgrade import Upgrade
 from .metrics import Metrics
@@ -116,10 +118,18 @@ class Router:
         self._alone = False
         self._alone_timer: asyncio.TimerHandle | None = None
         self._groups = Groups(self.limiter.looked)
+        self.deadlocks = Deadlocks(
+            self.directory,
+            self.peers,
+            InternalClient(self._groups.submit, self._loop.time),
+            roles=self._groups.roles,
+            charge=self.limiter.charge,
+        )
         self._auditor = Auditor(
             self.directory,
             submit=self._groups.submit,
             deliver=self._deliver,
+            deadlocks=self.deadlocks.listed,
             draw=draw,
             upgrade=lambda: Upgrade(self._node_connections, self._groups).run(),
             roles=self._groups.roles,
@@ -162,7 +172,7 @@ class Router:
         self._console.activity.start()
         self._tenant_metrics = TenantMetrics(
             self.directory, self._auditor.usage, self.peers, self._node_connections, requests=self.tracer.durations,
-            charge=self._auditor.admin_limiter.check,
+            charge=self._auditor.admin_limiter.check, deadlocks=self.deadlocks,
         )  # fmt: skip
         self.limiter.start()
         if otlp is not None:
@@ -182,6 +192,8 @@ class Router:
             usage=self._console.activity.used,
             certificates=self._certificates.loaded,
         ).instruments
+        instruments.counter("tenant.deadlocks", partial(self._observe, self.deadlocks.detected), DETECTED_TEXT)
+        instruments.gauge("tenant.deadlocks.current", partial(self._observe, self.deadlocks.current), CURRENT_TEXT)
         durations, counts = self.tracer.durations, self.tracer.counts
         instruments.histogram(
             "tenant.request_seconds",
@@ -194,6 +206,14 @@ class Router:
             "Sampled requests that were traced, or skipped because of the trace rate limit",
         )
         return instruments
+
+    def _observe(self, value_of: Callable[[int], int]) -> list[Observation]:
+        """Observe a value for each tenant that has sent requests to this router or has a value other than 0."""
+        return [
+            Observation(value, {"tenant": tenant.id})
+            for number, tenant in list(self.directory.tenants.items())
+            if (value := value_of(number)) or number in self.limiter.counts
+        ]
 
     def _tenant_id(self, number: int) -> str:
         """Return the id of the tenant with the given number, or an empty string if the tenant was deleted."""
@@ -229,6 +249,7 @@ class Router:
             on_watch=self._requests.on_watch,
             on_status=self._status.on_asked,
             on_admin=self._requests.on_admin,
+            on_waits=self.deadlocks.on_report,
             on_rejected=self._requests.on_rejected,
             on_closed=self._requests.on_gone,
         )
@@ -307,6 +328,7 @@ class Router:
         self._listener.close()
         self._console.activity.close()
         self._status.close()
+        await self.deadlocks.close()
         await self._auditor.close()
         await self.limiter.close()
         self._sharing.close()
@@ -368,6 +390,7 @@ class Router:
         self._budgets.forget(deleted)
         self.limiter.forget(deleted)
         self.tracer.forget(deleted)
+        self.deadlocks.forget(deleted)
         self.operations.forget(deleted)
         self._node_connections.keep({node.node: node.address for node in record.nodes})
         self._groups.add(group.group for group in record.groups)

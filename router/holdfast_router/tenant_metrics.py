@@ -26,6 +26,7 @@ from holdfast.servers.telemetry.metrics import histogram_lines, sample_line
 
 from .admin.usage import TOTALS_BOUNDS_MS, UsageAdmin, column_sums, group_sums, is_key_shown, router_refusals
 from .admission.limiter import ADMITTED, OUTCOMES
+from .deadlocks.detector import CURRENT_TEXT, DETECTED_TEXT, Deadlocks
 from .dispatch.nodes import NodeConnections
 from .meta.directory import Directory
 from .peers import Peers, Query
@@ -45,6 +46,8 @@ class _OfRouter(Struct, array_like=True, frozen=True):
 
     requests: list[int]
     requests_s: float
+    deadlocks: int = 0
+    current_deadlocks: int = 0
 
 
 _OF_ROUTER: Final = Query("tenant metrics", int, _OfRouter)
@@ -84,6 +87,7 @@ class TenantMetrics:
         nodes: The connections to the nodes.
         requests: This router's request durations, by tenant.
         charge: Counts an administrative request of a tenant, or raises ``Throttled``.
+        deadlocks: This router's deadlock detector.
     """
 
     def __init__(
@@ -95,6 +99,7 @@ class TenantMetrics:
         *,
         requests: Mapping[int, Durations],
         charge: Callable[[int], None],
+        deadlocks: Deadlocks,
     ) -> None:
         self._directory = directory
         self._usage = usage
@@ -102,13 +107,16 @@ class TenantMetrics:
         self._nodes = nodes
         self._requests = requests
         self._charge = charge
+        self._deadlocks = deadlocks
         self._scraping: list[int] = []
         """The tenant of each scrape in flight."""
         peers.serve(_OF_ROUTER, self._of_router)
 
     def _of_router(self, tenant: int) -> _OfRouter:
         requests = self._requests.get(tenant) or Durations()
-        return _OfRouter(requests.counts, requests.sum_s)
+        return _OfRouter(
+            requests.counts, requests.sum_s, self._deadlocks.detected(tenant), self._deadlocks.current(tenant)
+        )
 
     async def page(self, principal: Principal, address: str) -> bytes:
         """Return the metrics of the caller's tenant. Raises ``Forbidden``, ``Throttled`` or ``Overloaded``."""
@@ -149,6 +157,9 @@ class TenantMetrics:
             _add_routers(page, reported, is_key_shown(tenant, principal))
         if groups is not None:
             _add_groups(page, groups)
+        by_router = [({"router": router.identity}, each) for router, each in routers.responses.items()]
+        page.numbers("tenant_deadlocks_total", DETECTED_TEXT, ((at, each.deadlocks) for at, each in by_router))
+        page.numbers("tenant_deadlocks_current", CURRENT_TEXT, ((at, each.current_deadlocks) for at, each in by_router))
         page.histogram(
             "tenant_request_seconds",
             "Time from the arrival of an admitted batch to its response, excluding waits for locks",

@@ -8,10 +8,10 @@ from typing import Any, Final, Protocol
 
 from holdfast.protocol.administration import LOOKS, ClusterHealth, ClusterLevel, decode_call
 from holdfast.protocol.changes import Note
-from holdfast.protocol.errors import Code, HoldfastError, InvalidArgument, Throttled, Unavailable
+from holdfast.protocol.deadlocks import DeadlockInfo
+from holdfast.protocol.errors import Code, HoldfastError, Throttled, Unavailable
 from holdfast.protocol.frames import UNREADABLE, Kind, OperationBatch, Status, decode_answers, encode
 from holdfast.protocol.messages import GroupRole, Msg, Refusal, refusal_of
-from holdfast.protocol.names import slot_of
 from holdfast.protocol.permissions import takes_from_others
 from holdfast.protocol.stream import Connection
 from holdfast.protocol.tenants import Principal
@@ -60,6 +60,7 @@ class Auditor:
         directory: The router's copy of the tenants and API keys.
         submit: Queues a batch for a group.
         deliver: Passes the outcome of a batch to its caller.
+        deadlocks: Returns the deadlocks of a tenant that involve a name prefix.
         draw: Returns the given number of random bytes.
         upgrade: Raises the cluster to the newest level.
         roles: Returns the current leader of each group.
@@ -74,6 +75,7 @@ class Auditor:
         *,
         submit: Callable[[int, PendingBatch], None],
         deliver: Callable[[int, Outcome], None],
+        deadlocks: Callable[[int, str], list[DeadlockInfo]],
         draw: Callable[[int], bytes],
         upgrade: Callable[[], Awaitable[ClusterLevel]],
         roles: Callable[[], list[GroupRole]],
@@ -86,12 +88,12 @@ class Auditor:
         self._internal = InternalClient(submit, asyncio.get_running_loop().time)
         self._metadata = MetadataClient(self._internal, directory, draw, roles)
         self.admin_limiter = AdminLimiter(directory.quotas, asyncio.get_running_loop().time)
-        self._state_before = StateBefore(self._internal, self._groups, self._place)
-        lock_admin = LockAdmin(self._internal, self._metadata, self._state_before, self._groups, self._place)
+        self._state_before = StateBefore(self._internal, self._groups, directory.place)
+        lock_admin = LockAdmin(self._internal, self._metadata, self._state_before, self._groups, directory.place)
         self._reporter = KeyReporter(self._internal, directory, draw(8).hex(), roles)
         self.usage = UsageAdmin(self._internal, self._reporter, self._groups, roles, handovers, peers)
         self.administration = Administration(
-            directory, self._metadata, lock_admin, self.admin_limiter, upgrade, self.usage, health
+            directory, self._metadata, lock_admin, self.admin_limiter, upgrade, self.usage, deadlocks, health
         )
         self._tasks: set[asyncio.Task[None]] = set()
 
@@ -212,13 +214,6 @@ class Auditor:
     def _groups(self) -> list[int]:
         record = self._directory.record
         return sorted(group.group for group in record.groups if group.group != META_GROUP) if record is not None else []
-
-    def _place(self, tenant: int, name: str) -> tuple[int, int]:
-        record = self._directory.record
-        if record is None:
-            raise InvalidArgument("this router has not received the slot table yet: try again")
-        slot = slot_of(tenant, name)
-        return int.from_bytes(record.table.groups[2 * slot : 2 * slot + 2], "little"), slot
 
 
 def acts_of(operations: OperationBatch) -> list[int]:

@@ -18,6 +18,7 @@ from holdfast.protocol import changes
 from holdfast.protocol.admin_input import check_action, understood
 from holdfast.protocol.administration import AdminRequest, AdminResult, Done, KeyMade, TenantInfo, info_of, key_info
 from holdfast.protocol.changes import CHANGE_ID_BYTES, Action, AuditFilter, Changed, json_of
+from holdfast.protocol.deadlocks import DeadlockInfo
 from holdfast.protocol.errors import Conflict, Forbidden, HoldfastError, InvalidArgument, NotFound, Overloaded
 from holdfast.protocol.keys import new_key
 from holdfast.protocol.limits import (
@@ -63,6 +64,7 @@ class Administration:
         admin_limiter: AdminLimiter,
         upgrade: Callable[[], Awaitable[asked.ClusterLevel]],
         usage_admin: UsageAdmin,
+        deadlocks: Callable[[int, str], list[DeadlockInfo]],
         health: Callable[[int], Awaitable[asked.ClusterHealth]],
     ) -> None:
         self._directory = directory
@@ -71,6 +73,7 @@ class Administration:
         self._lock_admin = lock_admin
         self._upgrade = upgrade
         self._usage_admin = usage_admin
+        self._deadlocks = deadlocks
         self._health = health
         self.meters = directory.meters
         self._in_flight = 0
@@ -97,6 +100,7 @@ class Administration:
             asked.ListKeyUsage: self._key_usage,
             asked.ShowHistory: self._history,
             asked.ListContended: self._contended,
+            asked.ListDeadlocks: self._list_deadlocks,
             asked.UnmarkLock: self._unmark,
         }
 
@@ -228,6 +232,10 @@ class Administration:
         _limit(request.limit, CONTENDED_SHOWN_MAX)
         self._usage_admin.check_level("contention samples")
         return await self._lock_admin.contended(tenant, request, charged=call.principal.tenant != OPERATOR)
+
+    async def _list_deadlocks(self, request: asked.ListDeadlocks, call: _Call) -> asked.DeadlockList:
+        tenant = self._holder(request.tenant, call)
+        return asked.DeadlockList(tenant.id, self._deadlocks(tenant.number, call.principal.prefix))
 
     async def _unmark(self, request: asked.UnmarkLock, call: _Call) -> Done:
         tenant = self._holder(request.tenant, call)

@@ -96,6 +96,7 @@ class ClientListener:
         on_watch: Callable[[ClientConnection, int, int, bytes], None],
         on_status: Callable[[ClientConnection, int], None],
         on_admin: Callable[[ClientConnection, int, bytes], None],
+        on_waits: Callable[[ClientConnection, int, bytes], None],
         on_rejected: Callable[[ClientConnection, bytes], None],
         on_closed: Callable[[ClientConnection], None],
     ) -> None:
@@ -109,6 +110,7 @@ class ClientListener:
         self._on_watch = on_watch
         self._on_status = on_status
         self._on_admin = on_admin
+        self._on_waits = on_waits
         self._on_rejected = on_rejected
         self._on_gone = on_closed
         self._loop = asyncio.get_running_loop()
@@ -203,6 +205,8 @@ class ClientListener:
             self._on_status(caller, request)
         elif kind == Msg.ADMIN:
             self._on_admin(caller, request, body)
+        elif kind == Msg.WAITS:
+            self._on_waits(caller, request, body)
         elif kind == Msg.REJECTED:
             self._on_rejected(caller, body)
         elif kind == Msg.PING:
@@ -299,6 +303,7 @@ class ClientListener:
             signing_key=self._signing_key_of(principal.tenant),
             role=principal.role,
             prefix=principal.prefix,
+            finds_deadlocks=True,
             counts_refusals=True,
         )
         connection.send(Msg.WELCOME, 0, 0, encode(welcome))

@@ -38,6 +38,7 @@ class Router:
             draw=bytes,
             upgrade=cast(Any, None),
             roles=list,
+            deadlocks=cast(Any, None),
             peers=Peers("router"),
             handovers=cast(Any, None),
             health=cast(Any, None),

@@ -43,6 +43,7 @@ class Router:
             on_status=lambda caller, request: None,
             on_admin=lambda caller, request, body: self._change(caller),
             on_rejected=lambda caller, body: None,
+            on_waits=lambda caller, request, body: None,
             on_closed=lambda caller: None,
         )
 

@@ -1,0 +1,1 @@
+"""Deadlock detection across shard groups and routers (ADR 14)."""

@@ -1,0 +1,240 @@
+"""Joins the reports of all routers, confirms their cycles against the groups, and notifies the waiting clients."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import time
+from collections import defaultdict
+from collections.abc import Callable, Iterable
+from hashlib import blake2b
+from typing import Final
+
+from msgspec.structs import replace
+
+from holdfast.protocol.deadlocks import (
+    REPORT_BYTES_MAX,
+    DeadlockInfo,
+    DeadlockNotice,
+    DeadlockWaiter,
+    Wait,
+    decode_wait_report,
+)
+from holdfast.protocol.errors import BadMessage, HoldfastError, TooLarge
+from holdfast.protocol.frames import UNREADABLE, Kind, LockView, Mode, WaiterView, encode
+from holdfast.protocol.levels import COORDINATING
+from holdfast.protocol.messages import GroupRole, Msg, refusal_of
+from holdfast.protocol.permissions import check_permission, check_tenant
+from holdfast.protocol.process_info import unpack_process
+from holdfast.protocol.tenants import KeyRole
+
+from ..meta.client import InternalClient, detail_of
+from ..meta.directory import Directory
+from ..peers import Notice, Peers, Query
+from .graph import Cycle, LockState, deadlocks, suspects
+from .records import DEADLOCKS_MAX, HOLDS_SHOWN_MAX, WAITERS_SHOWN_MAX, Confirmed, TenantRecords, visible
+from .reports import Caller, Report, TenantReports
+
+ROUND_S: Final = 1.0
+READ_S: Final = 1.0
+NAMES_MAX: Final = 256
+"""The largest number of a tenant's locks that a router reads in one round."""
+BYTES_PER_OPERATION: Final = 4096
+"""A report counts as one operation against the tenant's rate, plus one for each of this many bytes."""
+
+DETECTED_TEXT: Final = "Deadlocks that were confirmed; each is counted by one router"
+CURRENT_TEXT: Final = "Deadlocks that exist now; each is counted by one router"
+
+REPORTS: Final = Query("deadlocks.reports", int, list[Report])
+CONFIRMED: Final = Notice("deadlocks.confirmed", tuple[int, Confirmed])
+
+log = logging.getLogger("holdfast.router")
+
+_Suspicions = dict[int, tuple[int, Wait]]
+"""The waits that were in a cycle in the previous round, by id, each with the number of its first report in a cycle."""
+
+
+class Deadlocks:
+    """Detects the deadlocks of all tenants. It does nothing for a tenant while no client here reports a wait.
+
+    Args:
+        directory: The router's copy of the tenants.
+        peers: The other routers.
+        internal: Reads locks from their groups.
+        roles: Returns the leader and the level of each group.
+        charge: Counts a number of operations against a tenant's rate.
+    """
+
+    def __init__(
+        self,
+        directory: Directory,
+        peers: Peers,
+        internal: InternalClient,
+        *,
+        roles: Callable[[], list[GroupRole]],
+        charge: Callable[[int, int], None],
+    ) -> None:
+        self._directory = directory
+        self._peers = peers
+        self._internal = internal
+        self._roles = roles
+        self._charge = charge
+        self._clock = asyncio.get_running_loop().time
+        self._reports: dict[int, TenantReports] = {}
+        self._records: defaultdict[int, TenantRecords] = defaultdict(TenantRecords)
+        self._tasks: set[asyncio.Task[None]] = set()
+        peers.serve(REPORTS, lambda tenant: list(self._local(tenant).values()))
+        peers.listen(CONFIRMED, lambda _, notice: self._announce(*notice))
+
+    def on_report(self, caller: Caller, request: int, body: bytes) -> None:
+        """Handle a WAITS message. There is a response only if the message is rejected."""
+        principal = caller.principal
+        assert principal is not None, "requests are accepted only after the handshake"
+        tenant = principal.tenant
+        try:
+            self._charge(tenant, 1 + len(body) // BYTES_PER_OPERATION)
+            check_tenant(tenant)
+            check_permission(principal, KeyRole.LOCKS)
+            if len(body) > REPORT_BYTES_MAX:
+                raise TooLarge(f"a report of waits must be at most {REPORT_BYTES_MAX} bytes, got {len(body)}")
+            try:
+                report = decode_wait_report(body)
+            except UNREADABLE as error:
+                raise BadMessage(f"cannot decode this report of waits: {error}") from None
+            self._reports_of(tenant).store(caller, principal.prefix, report, len(body), self._clock())
+        except HoldfastError as error:
+            caller.connection.send(Msg.REFUSED, 0, request, encode(refusal_of(error)))
+
+    def listed(self, tenant: int, prefix: str) -> list[DeadlockInfo]:
+        """Return the tenant's current and recent deadlocks, without anything outside ``prefix``."""
+        return self._records[tenant].listed(prefix, self._clock()) if tenant in self._records else []
+
+    def detected(self, tenant: int) -> int:
+        """Return the number of the tenant's deadlocks that this router has counted. Any thread may call this."""
+        records = self._records.get(tenant)
+        return 0 if records is None else records.detected
+
+    def current(self, tenant: int) -> int:
+        """Return how many of those deadlocks still exist. Any thread may call this."""
+        records = self._records.get(tenant)
+        return 0 if records is None else records.current(self._clock())
+
+    def forget(self, tenants: Iterable[int]) -> None:
+        for tenant in tenants:
+            self._records.pop(tenant, None)
+
+    async def close(self) -> None:
+        for task in self._tasks:
+            task.cancel()
+        await asyncio.gather(*self._tasks, return_exceptions=True)
+
+    def _reports_of(self, tenant: int) -> TenantReports:
+        if tenant not in self._reports:
+            self._reports[tenant] = TenantReports()
+            task = asyncio.create_task(self._watch(tenant), name="deadlocks")
+            self._tasks.add(task)
+            task.add_done_callback(self._tasks.discard)
+        return self._reports[tenant]
+
+    def _local(self, tenant: int) -> dict[Caller, Report]:
+        return self._reports[tenant].current(self._clock()) if tenant in self._reports else {}
+
+    async def _watch(self, tenant: int) -> None:
+        suspicions: _Suspicions = {}
+        try:
+            while True:
+                await asyncio.sleep(ROUND_S)
+                if not self._local(tenant):
+                    return
+                suspicions = await self._round(tenant, suspicions)
+        finally:
+            del self._reports[tenant]
+
+    async def _round(self, tenant: int, before: _Suspicions) -> _Suspicions:
+        """Look for cycles that include a client of this router, and return the waits that are in one.
+
+        A cycle is confirmed if it was there in the previous round, each of its clients has reported the same wait and
+        the same holds again since then, and the groups show those holds both times.
+        """
+        gathered = await self._peers.gather(REPORTS, tenant)
+        reports = {wait.id: each for found in gathered.responses.values() for each in found for wait in each.waits}
+        waits = {wait.id: wait for found in gathered.responses.values() for each in found for wait in each.waits}
+        local = {wait.id for each in self._local(tenant).values() for wait in each.waits}
+        chosen: list[Wait] = []
+        names: set[str] = set()
+        for members, involved in sorted(suspects(waits), key=lambda each: len(each[1])):
+            if not local.isdisjoint(members) and len(names | involved) <= NAMES_MAX:
+                chosen += [waits[member] for member in members]
+                names |= involved
+        locks = await self._read(tenant, names, {wait.name for wait in chosen if wait.mode != Mode.EXCLUSIVE})
+        seen = [wait for cycle in deadlocks(chosen, locks) for wait, _ in cycle]
+        for cycle in deadlocks(_repeated(seen, reports, before), locks)[:DEADLOCKS_MAX]:
+            confirmed = _confirmed(cycle, reports)
+            self._peers.publish(CONFIRMED, (tenant, confirmed))
+            self._announce(tenant, confirmed)
+        return {wait.id: (before.get(wait.id, (reports[wait.id].number,))[0], wait) for wait in seen}
+
+    async def _read(self, tenant: int, names: set[str], queued: set[str]) -> dict[str, LockState]:
+        """Read the locks, and the head of the queue for those in ``queued``. Omit locks that cannot be read."""
+        found: dict[str, LockState] = {}
+        lists_waiters = {role.group for role in self._roles() if role.level >= COORDINATING}
+
+        async def read(name: str) -> None:
+            try:
+                group, slot = self._directory.place(tenant, name)
+                answers = await self._internal.ask(
+                    group, tenant, Kind.GET, wait_s=READ_S, slot=slot, name=name, charged=True
+                )
+                view, queue = detail_of(answers, LockView), []
+                if name in queued and group in lists_waiters:
+                    answers = await self._internal.ask(
+                        group, tenant, Kind.WAITERS, wait_s=READ_S, slot=slot, name=name, charged=True
+                    )
+                    queue = detail_of(answers, list[WaiterView])
+            except HoldfastError:
+                return
+            found[name] = LockState(view, queue[0] if queue else None)
+
+        await asyncio.gather(*map(read, sorted(names)))
+        return found
+
+    def _announce(self, tenant: int, confirmed: Confirmed) -> None:
+        """Record a deadlock, and notify its clients that are connected to this router."""
+        owner = self._directory.tenants.get(tenant)
+        if owner is None:
+            return
+        members, local = set(confirmed.waits), set()
+        for caller, report in self._local(tenant).items():
+            own = members.intersection(wait.id for wait in report.waits)
+            local |= own
+            if own and caller.principal is not None and not caller.connection.paused:
+                victim = confirmed.victim if confirmed.victim in own else 0
+                notice = DeadlockNotice(visible(confirmed.info, caller.principal.prefix), victim)
+                caller.connection.send(Msg.DEADLOCK, 0, 0, encode(notice))
+        if self._records[tenant].add(confirmed.info, self._clock(), counts=min(members) in local):
+            log.warning("deadlock", extra={"tenant": owner.id, "id": confirmed.info.id, "waiters": len(members)})
+
+
+def _repeated(waits: list[Wait], reports: dict[int, Report], before: _Suspicions) -> list[Wait]:
+    """Return the waits that were reported again after they were first seen in a cycle, with their unchanged holds."""
+    return [
+        replace(wait, holds=sorted(set(wait.holds).intersection(before[wait.id][1].holds)))
+        for wait in waits
+        if wait.id in before and before[wait.id][0] != reports[wait.id].number
+    ]
+
+
+def _confirmed(cycle: Cycle, reports: dict[int, Report]) -> Confirmed:
+    """Describe a deadlock. Every router derives the same id and chooses the same victim."""
+    members = [wait.id for wait, _ in cycle]
+    victim = max((wait.id for wait, _ in cycle if wait.may_fail), default=0)
+    waiters = [
+        DeadlockWaiter(
+            wait.name, holds[:HOLDS_SHOWN_MAX], unpack_process(reports[wait.id].process), wait.task,
+            reports[wait.id].address, wait.waited_ms, wait.id == victim,
+        )
+        for wait, holds in cycle[:WAITERS_SHOWN_MAX]
+    ]  # fmt: skip
+    name = blake2b(encode(sorted(members)), digest_size=6).hexdigest()
+    info = DeadlockInfo(name, int(time.time() * 1000), False, waiters, len(members) - len(waiters))
+    return Confirmed(info, members, victim)

@@ -1,0 +1,166 @@
+"""Finds deadlocks in the waits that clients have reported and the state of their locks. This module does no I/O."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Hashable, Iterable, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Final, TypeVar
+
+from holdfast.protocol.deadlocks import Wait
+from holdfast.protocol.frames import HolderView, LockView, Mode, WaiterView
+from holdfast.protocol.names import folders_of
+
+_TREE_MODES: Final[dict[int, int]] = {Mode.TREE: Mode.EXCLUSIVE, Mode.TREE_SHARED: Mode.SHARED}
+
+Node = TypeVar("Node", bound=Hashable)
+
+
+@dataclass(frozen=True)
+class LockState:
+    """A lock as its group has reported it."""
+
+    view: LockView
+    first: WaiterView | None = None
+    """The head of the queue, if it is known. No other waiter is granted the lock before it."""
+
+
+Cycle = list[tuple[Wait, list[str]]]
+"""The waits of a deadlock, each with the names of its locks that block other waits of that deadlock."""
+
+
+def cycles_in(edges: Mapping[Node, Iterable[Node]]) -> list[list[Node]]:
+    """Return the strongly connected components that contain a cycle, each in depth-first order (Tarjan, 1972)."""
+    order: dict[Node, int] = {}
+    low: dict[Node, int] = {}
+    stack: list[Node] = []
+    found = []
+    for root in edges:
+        if root in order:
+            continue
+        order[root] = low[root] = len(order)
+        path = [(root, iter(edges[root]), len(stack))]
+        stack.append(root)
+        while path:
+            node, successors, depth = path[-1]
+            for other in successors:
+                if other not in order:
+                    order[other] = low[other] = len(order)
+                    path.append((other, iter(edges.get(other, ())), len(stack)))
+                    stack.append(other)
+                    break
+                if other in low:
+                    low[node] = min(low[node], order[other])
+            else:
+                path.pop()
+                if low[node] < order[node]:
+                    low[path[-1][0]] = min(low[path[-1][0]], low[node])
+                    continue
+                component, stack[depth:] = stack[depth:], []
+                for member in component:
+                    del low[member]
+                if len(component) > 1 or node in edges.get(node, ()):
+                    found.append(component)
+    return found
+
+
+class _Relatives:
+    """Finds the held names that can block a wait: its own name and, for a tree lock, those above and below it."""
+
+    def __init__(self, held: Iterable[str]) -> None:
+        self._held = set(held)
+        self._below: defaultdict[str, list[str]] = defaultdict(list)
+        for name in sorted(self._held):
+            for folder in _folders(name):
+                self._below[folder].append(name)
+
+    def of(self, wait: Wait) -> list[str]:
+        names = [wait.name]
+        if wait.mode in _TREE_MODES:
+            names += [*_folders(wait.name), *self._below.get(wait.name, ())]
+        return [name for name in names if name in self._held]
+
+
+def _folders(name: str) -> list[str]:
+    return folders_of(name) if "}" in name.partition("{")[2] else []
+
+
+def suspects(waits: Mapping[int, Wait]) -> list[tuple[list[int], set[str]]]:
+    """Return each set of waits that forms a cycle according to the reports alone, with the names that it involves."""
+    edges: defaultdict[int | str, list[int | str]] = defaultdict(list)
+    for wait in waits.values():
+        for name, _ in wait.holds:
+            edges[name].append(wait.id)
+    relatives = _Relatives(name for name in edges if isinstance(name, str))
+    for wait in waits.values():
+        edges[wait.id] += relatives.of(wait)
+    found = []
+    for component in cycles_in(edges):
+        members = [node for node in component if isinstance(node, int)]
+        names = {node for node in component if isinstance(node, str)}
+        found.append((members, names | {waits[member].name for member in members}))
+    return found
+
+
+def deadlocks(waits: Sequence[Wait], locks: Mapping[str, LockState]) -> list[Cycle]:
+    """Return the cycles among the waits that cannot end even if all other holders release their locks."""
+    stuck = {wait.id: wait for wait in waits if wait.name in locks and locks[wait.name].view.waiters}
+    relatives = _Relatives(locks)
+    while True:
+        pinned = _pinned(stuck.values(), locks)
+        blockers = {wait.id: _blockers(wait, relatives.of(wait), locks, pinned) for wait in stuck.values()}
+        if all(blockers.values()):
+            break
+        stuck = {number: wait for number, wait in stuck.items() if blockers[number]}
+    edges = {number: sorted({other for _, other in found}) for number, found in sorted(blockers.items())}
+    cycles = []
+    for members in cycles_in(edges):
+        blocking: defaultdict[int, set[str]] = defaultdict(set)
+        for member in members:
+            for name, other in blockers[member]:
+                blocking[other].add(name)
+        cycles.append([(stuck[member], sorted(blocking[member])) for member in members])
+    return cycles
+
+
+_Pinned = Mapping[str, list[tuple[HolderView, list[int]]]]
+"""The holds that cannot be released, by lock name, each with the ids of the waits that prevent its release."""
+
+
+def _pinned(waits: Iterable[Wait], locks: Mapping[str, LockState]) -> _Pinned:
+    claims: defaultdict[tuple[str, int], list[int]] = defaultdict(list)
+    for wait in waits:
+        for hold in wait.holds:
+            claims[hold].append(wait.id)
+    return {
+        name: [
+            (holder, claims[name, holder.token])
+            for holder in state.view.holders
+            if not holder.leaving and (name, holder.token) in claims
+        ]
+        for name, state in locks.items()
+    }
+
+
+def _blockers(wait: Wait, names: list[str], locks: Mapping[str, LockState], pinned: _Pinned) -> list[tuple[str, int]]:
+    """Return the lock name and the wait's id for each pinned hold that keeps ``wait`` from being granted."""
+    state, mode = locks[wait.name], _TREE_MODES.get(wait.mode, wait.mode)
+    found = []
+    for name in names:
+        holds = [(holder, waits) for holder, waits in pinned[name] if name == wait.name or holder.tree]
+        holders = [holder for holder, _ in holds]
+        is_blocked = not _fits(mode, wait.permits, holders, state.view.capacity)
+        if name == wait.name and state.first is not None:
+            is_blocked |= not _fits(state.first.mode, state.first.permits, holders, state.view.capacity)
+        if is_blocked:
+            found += [(name, other) for _, waits in holds for other in waits]
+    return found
+
+
+def _fits(mode: int, permits: int, holders: list[HolderView], capacity: int) -> bool:
+    """Return whether a request could be granted beside these holders."""
+    if not holders:
+        return True
+    if mode == Mode.EXCLUSIVE or any(holder.mode != mode for holder in holders):
+        return False
+    return mode != Mode.PERMITS or permits + sum(holder.permits for holder in holders) <= capacity

@@ -1,0 +1,79 @@
+"""The confirmed deadlocks of a tenant. Every router has a copy, so that any of them can list all deadlocks."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Final
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from holdfast.protocol.deadlocks import DeadlockInfo
+
+CURRENT_S: Final = 3.5
+"""The time after its latest confirmation at which a deadlock counts as ended."""
+ENDED_KEPT_S: Final = 3600.0
+DEADLOCKS_MAX: Final = 100
+"""The number of deadlocks that are kept for a tenant."""
+WAITERS_SHOWN_MAX: Final = 32
+HOLDS_SHOWN_MAX: Final = 4
+
+
+class Confirmed(Struct, array_like=True, frozen=True):
+    """A deadlock, as routers exchange it."""
+
+    info: DeadlockInfo
+    waits: list[int]
+    """The ids of all its waits."""
+    victim: int
+    """The id of the wait that must fail, or 0."""
+
+
+def visible(info: DeadlockInfo, prefix: str) -> DeadlockInfo:
+    """Remove the names that do not start with ``prefix``, and the waiters for them."""
+    waiters = [
+        replace(each, holds=[name for name in each.holds if name.startswith(prefix)])
+        for each in info.waiters
+        if each.waits_for.startswith(prefix)
+    ]
+    return replace(info, waiters=waiters, omitted=info.omitted + len(info.waiters) - len(waiters))
+
+
+@dataclass
+class _Record:
+    info: DeadlockInfo
+    confirmed_at: float
+    is_counted: bool
+
+
+class TenantRecords:
+    """A tenant's current and recent deadlocks. Of all routers, only one counts each deadlock in its metrics."""
+
+    def __init__(self) -> None:
+        self._records: dict[str, _Record] = {}
+        """The deadlocks by id, least recently confirmed first."""
+        self.detected = 0
+
+    def add(self, info: DeadlockInfo, now: float, *, counts: bool) -> bool:
+        """Record a confirmation, and return whether this router has counted the deadlock as a new one."""
+        known = self._records.pop(info.id, None)
+        if known is not None:
+            info = replace(info, detected_ms=min(info.detected_ms, known.info.detected_ms))
+        self._records[info.id] = _Record(info, now, counts)
+        if len(self._records) > DEADLOCKS_MAX:
+            del self._records[next(iter(self._records))]
+        self.detected += known is None and counts
+        return known is None and counts
+
+    def current(self, now: float) -> int:
+        """Return the number of deadlocks that exist and that this router counts. Any thread may call this."""
+        return sum(each.is_counted and now < each.confirmed_at + CURRENT_S for each in self._records.copy().values())
+
+    def listed(self, prefix: str, now: float) -> list[DeadlockInfo]:
+        """Return the deadlocks with a waiter under ``prefix``: current ones first, and otherwise newest first."""
+        found = [
+            replace(visible(each.info, prefix), ended=now >= each.confirmed_at + CURRENT_S)
+            for each in self._records.values()
+            if now < each.confirmed_at + ENDED_KEPT_S
+        ]
+        return sorted((info for info in found if info.waiters), key=lambda info: (info.ended, -info.detected_ms))
