@@ -25,6 +25,7 @@ from holdfast._transport.blocking import call_program
 from holdfast._transport.exit_handlers import notice_end
 from holdfast._transport.reporting import reporter_of
 from holdfast._transport.threads import Teller, start_thread
+from holdfast._transport.throttle_log import ThrottleLog
 from holdfast._transport.url import Address
 from holdfast._util.clock import boottime_ms, wall_ms
 from holdfast._util.process_id import PROCESS, this_process
@@ -32,7 +33,6 @@ from holdfast.core.agent import AgentCore
 from holdfast.core.agent_hold import AgentHold
 from holdfast.core.agent_pool import Connection, Step
 from holdfast.core.client import LOOK_MS
-from holdfast.core.throttle_log import ThrottleLog
 from holdfast.errors import HoldfastError
 from holdfast.protocol.agent import Lost
 from holdfast.protocol.frames import Kind, Options, encode

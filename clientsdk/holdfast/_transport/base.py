@@ -15,13 +15,13 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 from holdfast._transport import confinement
 from holdfast._transport.diagnosis import why_not_connected, why_not_greeted
 from holdfast._transport.exit_handlers import notice_end
+from holdfast._transport.throttle_log import ThrottleLog
 from holdfast._transport.url import Address
 from holdfast.core.call import Answer, Call
 from holdfast.core.client import ClientCore
 from holdfast.core.lease import GroupClient
 from holdfast.core.lock import Hold
 from holdfast.core.runtime import Waiter, fail, settle
-from holdfast.core.throttle_log import ThrottleLog
 from holdfast.core.trace import TraceContext
 from holdfast.errors import (
     ClientClosed,
