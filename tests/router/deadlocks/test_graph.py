@@ -57,9 +57,9 @@ def test_cycles_of_random_graphs_are_the_sets_of_mutually_reachable_nodes():
     for _ in range(200):
         edges = {node: rng.sample(range(9), rng.randrange(3)) for node in range(8)}
         reach = {node: set(edges.get(node, ())) for node in range(9)}
-        for via in reach:
+        for via, onward in reach.items():
             for found in reach.values():
-                found |= reach[via] if via in found else set()
+                found |= onward if via in found else set()
         expected = {frozenset(other for other in found if node in reach[other]) for node, found in reach.items()}
         expected.discard(frozenset())
         assert set(map(frozenset, graph.cycles_in(edges))) == expected
