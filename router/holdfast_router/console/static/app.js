@@ -5,6 +5,7 @@ import { Problem, ask, query } from "./api.js";
 import { audit } from "./audit.js";
 import { cluster } from "./cluster.js";
 import { connections } from "./connections.js";
+import { deadlocks } from "./deadlocks.js";
 import { contention } from "./contention.js";
 import { about, announce, bar, field, h, number, options, show } from "./dom.js";
 import { keys } from "./keys.js";
@@ -29,8 +30,8 @@ import { usage } from "./usage.js";
  *   about      "tenant" (the default), "cluster", which only the operator sees, or "both"
  *   hidden     whether the page is omitted from the navigation */
 const PAGES = [
-  cluster, tenants, overview, locks, lock, contention, jobs, queues, elections, sessions, connections, traces, trace, quotas, usage,
-  keys, audit,
+  cluster, tenants, overview, locks, lock, contention, deadlocks, jobs, queues, elections, sessions, connections, traces, trace, quotas,
+  usage, keys, audit,
 ];
 
 const TICK_MS = 2000;
