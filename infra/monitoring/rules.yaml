@@ -213,6 +213,14 @@ spec:
             summary: Acquires of tenant {{ $labels.tenant }} keep timing out.
             runbook: docs/operations/runbooks.md#holdfasttenanttimeouts
 
+        - alert: HoldfastTenantDeadlock
+          expr: sum by (namespace, tenant) (holdfast_tenant_deadlocks_current) > 0
+          for: 30s
+          labels: {severity: warning}
+          annotations:
+            summary: Programs of tenant {{ $labels.tenant }} are waiting for each other's locks.
+            runbook: docs/operations/runbooks.md#holdfasttenantdeadlock
+
         - alert: HoldfastTenantNearQuota
           expr: tenant_quota:holdfast_used:ratio{quota!="rate"} > 0.9
           for: 3m

@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 import shlex
 import ssl
+from concurrent.futures import ThreadPoolExecutor
 from string import Template
 
 import pytest
@@ -55,6 +56,20 @@ def test_alert_fires_while_acquires_time_out(cluster: WatchedCluster) -> None:
         client.lock("stuck"),
     ):
         eventually(time_out)
+
+
+def test_alert_fires_during_a_deadlock(cluster: WatchedCluster) -> None:
+    key = cluster._new_key("key", "create", "--tenant", "shop")
+    trust = ssl.create_default_context(cafile=cluster.authority)
+
+    def wait_for_own_lock() -> None:
+        with client.lock("own"), client.lock("own"):
+            pass
+
+    with cluster.expecting("HoldfastTenantDeadlock"), ThreadPoolExecutor(1) as pool:  # noqa: SIM117 - closes first
+        with holdfast.sync.connect(cluster.url, key, tls=trust) as client:
+            pool.submit(wait_for_own_lock)
+            cluster.fires("HoldfastTenantDeadlock", tenant="shop")
 
 
 def test_alert_fires_for_expiring_certificates(cluster: WatchedCluster) -> None:

@@ -78,6 +78,7 @@ CASES = [
     ("TenantThrottled", 180, 120, {'holdfast_tenant_quota_refusals_total{quota="held"}': counter(0, 1)}),
     ("TenantThrottled", 180, 120, {'holdfast_tenant_refusals_total{reason="forbidden"}': counter(0, 1)}),
     ("TenantTimeouts", 180, 120, {"holdfast_tenant_timeouts_total": counter(0, 1)}),
+    ("TenantDeadlock", 30, 0, {"holdfast_tenant_deadlocks_current": gauge(0, 1)}),
     ("TenantNearQuota", 180, 0, {"holdfast_tenant_used": gauge(90, 91), "holdfast_tenant_quota": gauge(100, 100)}),
 ]
 """For each alert: its name, the seconds from fault to firing and from fix to resolution, and the input series."""
