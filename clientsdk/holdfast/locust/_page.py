@@ -29,7 +29,7 @@ def keep_keys_secret(environment: Environment, web_ui: Any = None, **_: Any) -> 
     for owner in (environment, environment.parsed_options, *ours):
         host = getattr(owner, "host", None) or ""
         if host != without_credentials(host) and (len(ours) == len(classes) or "hf_" in host):
-            owner.host = without_credentials(host)  # type: ignore[union-attr]
+            owner.host = without_credentials(host)
             if owner is not environment.parsed_options:
                 log.warning("the credentials in the host are ignored: pass the key in HOLDFAST_API_KEY")
     if web_ui is None:

@@ -14,6 +14,57 @@ const AROUND = /[\s"'`\u200b\u2018-\u201f]*/.source
 const TYPED_URL = new RegExp(`^${AROUND}(https?://)(?:[^/@]*@)?([^\\s"/?#,@][^\\s"?#,]*?)/*${AROUND}$`, 'i')
 const TYPED_KEY = new RegExp(`^${AROUND}(?:[Bb]earer ${AROUND})?([\\w-]+)${AROUND}$`)
 
+// The options of each method, and the defaults of those that the client itself needs. The router checks the others.
+const WAITING = { ttlMs: 30_000, waitMs: 0, patienceMs: 15_000 }
+const optional = (names) => Object.fromEntries(names.split(' ').map((name) => [name, undefined]))
+const LOCK = { ...WAITING, ...optional('mode permits capacity metadata lockDelayMs tree steal now reason') }
+const ONCE = { ...WAITING, ...optional('everyMs timezone offsetMs toleranceMs retry metadata') }
+const CLAIM = { ...WAITING, ...optional('prefix names metadata lockDelayMs') }
+const CAMPAIGN = { ...WAITING, ttlMs: 10_000, waitMs: Infinity, ...optional('value') }
+
+/** Converts options to the fields of a request. Throws a `TypeError` for an option that `known` does not have. */
+function fieldsOf(options = {}, known = {}) {
+  const kind = Object.prototype.toString.call(options).slice(8, -1).toLowerCase()
+  if (kind !== 'object') throw new TypeError(`options must be an object, got ${kind}`)
+  for (const option in options) {
+    if (Object.hasOwn(known, option)) continue
+    const names = Object.keys(known).join(', ').replace(/, (\w+)$/, ' or $1')
+    throw new TypeError(names ? `an option must be ${names}, got ${option}` : `this method has no options, got ${option}`)
+  }
+  const fields = {}
+  for (const [option, otherwise] of Object.entries(known)) {
+    let value = options[option] === undefined ? otherwise : options[option]
+    if (value === undefined) continue
+    if (option.endsWith('Ms')) {
+      // It may be a fraction, or a string from the environment.
+      const ms = typeof value === 'number' || (typeof value === 'string' && value.trim()) ? Math.round(value) : NaN
+      const isValid = (ms >= 0 || option === 'offsetMs') && (Number.isFinite(ms) || /^(wait|patience)/.test(option))
+      if (!isValid) throw new TypeError(`${option} must be a number of milliseconds, got ${value}`)
+      value = ms
+    }
+    fields[option.replace(/[A-Z]/g, (letter) => `_${letter.toLowerCase()}`)] = value
+  }
+  return fields
+}
+
+/** Returns `[options, work]`, which may be passed in either order. */
+function ordered(options, work) {
+  if (typeof options === 'function') [options, work] = [work, options]
+  if (typeof work !== 'function') throw new TypeError(`work must be a function, got ${typeof work}`)
+  return [options, work]
+}
+
+/** Runs `work(lock)` and releases the lock. If the work succeeds, a run or a claim is also recorded as done. */
+async function during(lock, work) {
+  try {
+    const result = await work(lock)
+    await (lock instanceof Job ? lock.done() : lock.confirm())
+    return result
+  } finally {
+    await lock.release()
+  }
+}
+
 const sleep = (ms) => new Promise((resolve) => setTimeout(resolve, ms))
 const withJitter = (ms) => ms * (1 + Math.random())
 
@@ -45,8 +96,8 @@ export class Holdfast {
   #url
   #headers
 
-  constructor({ url, key, ...unknown } = {}) {
-    for (const option of Object.keys(unknown)) throw new TypeError(`an option must be url or key, got ${option}`)
+  constructor(options) {
+    let { url, key } = fieldsOf(options, optional('url key'))
     const { HOLDFAST_HTTP_URL, HOLDFAST_API_KEY } = globalThis.process?.env ?? {}
     // The errors show neither value, because both may contain a secret.
     const [, scheme, rest] = TYPED_URL.exec(url ?? HOLDFAST_HTTP_URL ?? '') ?? []
@@ -59,56 +110,127 @@ export class Holdfast {
 
   /** Runs `work(lock)` while the lock is held. Rejects with `LockLost` if it was lost before `work` had ended. */
   async withLock(name, options, work) {
-    if (typeof options === 'function') [options, work] = [work, options]
-    const lock = await this.lock(name, options)
-    try {
-      const result = await work(lock)
-      await lock.confirm()
-      return result
-    } finally {
-      await lock.release()
-    }
+    ;[options, work] = ordered(options, work)
+    return during(await this.lock(name, options), work)
   }
 
   /** Takes a lock, which is yours until you `release` it or its `signal` fires. `waitMs`: how long to wait while others
    * have it. `patienceMs`: how much longer to try while the service is unavailable. */
-  async lock(name, options = {}) {
-    if (typeof options !== 'object') throw new TypeError(`options must be an object, got ${typeof options}`)
-    const { ttlMs: ttl = 30_000, waitMs = 0, patienceMs = 15_000, ...unknown } = options
-    for (const option of Object.keys(unknown)) throw new TypeError(`an option must be ttlMs, waitMs or patienceMs, got ${option}`)
-    for (const [option, value] of Object.entries({ ttlMs: ttl, waitMs, patienceMs })) {
-      if (!(value >= 0)) throw new TypeError(`${option} must be a number of milliseconds, got ${value}`)
+  async lock(name, options) {
+    return this.#take(Lock, '/v1/hold', { name, ...fieldsOf(options, LOCK) })
+  }
+
+  /** Runs `work(run)` unless the job has already started in the current window of `everyMs`. */
+  async once(name, options, work) {
+    ;[options, work] = ordered(options, work)
+    let run
+    try {
+      run = await this.#take(Job, '/v1/once', { name, ...fieldsOf(options, ONCE) })
+    } catch (error) {
+      if (error.code === 'not-due') return { ran: false, running: Boolean(error.running) }
+      throw error
     }
-    const ttlMs = Math.round(Number(ttl)) // It may be a fraction, or a string from the environment.
+    return { ran: true, value: await during(run, work) }
+  }
+
+  /** Offers names to workers, and returns how many of them are new. */
+  async offer(names, options) {
+    return (await this.#change('/v1/offer', { names: listOf(names), ...fieldsOf(options) })).count
+  }
+
+  /** Withdraws offers, and returns how many of them existed. */
+  async withdraw(names, options) {
+    return (await this.#change('/v1/withdraw', { names: listOf(names), ...fieldsOf(options) })).count
+  }
+
+  /** Takes a free name that is offered under `prefix`, or one of `names`. End the claim with `done` or `release`. */
+  async claim(options) {
+    return this.#take(Job, '/v1/claim', fieldsOf(options, CLAIM))
+  }
+
+  /** Runs `work(claim)` on a claimed name. If the work fails, the name stays offered. */
+  async withClaim(options, work) {
+    ;[options, work] = ordered(options, work)
+    return during(await this.claim(options), work)
+  }
+
+  /** Waits until this program is the leader. It resigns with `release`. */
+  async campaign(name, options) {
+    return this.#take(Leadership, '/v1/campaign', { name, ...fieldsOf(options, CAMPAIGN) })
+  }
+
+  /** Runs `work(leadership)` as the leader, and then resigns. */
+  async lead(name, options, work) {
+    ;[options, work] = ordered(options, work)
+    return during(await this.campaign(name, options), work)
+  }
+
+  /** Returns the leader and the candidates of an election. */
+  async election(name, options) {
+    fieldsOf(options)
+    return call(this.#send.bind(this), `/v1/election?name=${encodeURIComponent(name)}`)
+  }
+
+  /** Yields the leader of an election or null: as it is now, then after each change. */
+  async *observe(name, options) {
+    fieldsOf(options)
+    for await (const { leader } of this.#follow(`/v1/observe?name=${encodeURIComponent(name)}`)) yield leader
+  }
+
+  /** Rejects with the code `token-too-old` if a greater token has passed the gate. */
+  async gate(name, token, options) {
+    await this.#change('/v1/gate', { name, token, ...fieldsOf(options, optional('keepMs')) })
+  }
+
+  /** The state of a lock: as it is now, then after each change. `for await` until you `break`. */
+  async *watch(name, options) {
+    fieldsOf(options)
+    yield* this.#follow(`/v1/watch?name=${encodeURIComponent(name)}`)
+  }
+
+  /** Who holds a name, and how many wait. It retries for up to 5 s while the service is unavailable. */
+  async get(name, options) {
+    return call(this.#send.bind(this), '/v1/get', { name, ...fieldsOf(options) })
+  }
+
+  async #change(path, body) {
+    return call(this.#send.bind(this), path, body, await randomKey())
+  }
+
+  /** Requests a grant until the wait and the patience are over, and returns it as an instance of `Kind`. */
+  async #take(Kind, path, { wait_ms: waitMs, patience_ms: patienceMs, ...fields }) {
     const send = this.#send.bind(this)
-    const free = now() + Number(waitMs)
-    const retries = new Retries(free + Number(patienceMs))
+    const ttlMs = fields.ttl_ms
+    const free = now() + waitMs
+    const retries = new Retries(free + patienceMs)
     let [resumable, key] = [true, await randomKey()]
     for (let least = 0; ; ) {
       const wait = Math.ceil(Math.min(Math.max(free - now(), least), ROUND_MS))
-      const body = { name, ttl_ms: ttlMs, wait_ms: wait, resumable }
-      const stream = new Stream((signal) => send('/v1/hold', body, signal, key))
+      const body = { ...fields, wait_ms: wait, resumable }
+      const request = (signal) => send(path, body, signal, key)
+      const stream = new Stream(request, Kind === Lock ? undefined : recipeEvents(send, ttlMs))
       const { event, data, error = this.#unheard() } = await stream.next(Math.min(wait + UNHEARD_MS, retries.end - now()))
       if (event === 'granted' && (!data.secret || stream.sent + data.expires_in_ms - now() > ttlMs / 3)) {
-        return new Lock(data, ttlMs, stream, send)
+        return new Kind(data, ttlMs, stream, send)
       }
       stream.close()
       if (error.status === 409) key = await randomKey() // That request has ended.
+      const hasWaited = error.code === 'lock-timeout' || (error.code === 'not-due' && now() - stream.sent > wait / 2)
       if (event === 'granted') {
         // The grant took long. A copy of the request gets the same grant, with a fresh count of its time.
         if (now() >= retries.end) throw new Error('the grant arrived too late for its TTL')
       } else if (error.status === 400 && resumable && error.message.includes('resumable')) {
         resumable = undefined // a router of release 0.4.0
-      } else if (error.code !== 'lock-timeout' || wait < ROUND_MS) {
+      } else if (fields.steal && error.status === 409 && !hasWaited) {
+        throw error // Another request would steal the lock a second time.
+      } else if (!hasWaited || wait < ROUND_MS) {
         await retries.pause(error)
         least = GHOST_MS
       }
     }
   }
 
-  /** The state of a lock: as it is now, then after each change. `for await` until you `break`. */
-  async *watch(name) {
-    const path = `/v1/watch?name=${encodeURIComponent(name)}`
+  async *#follow(path) {
     for (let retries = new Retries(Infinity); ; ) {
       const stream = new Stream((signal) => this.#send(path, undefined, signal))
       let next
@@ -121,18 +243,6 @@ export class Holdfast {
         stream.close()
       }
       await retries.pause(next.error ?? this.#unheard())
-    }
-  }
-
-  /** Who holds a name, and how many wait. It retries for up to 5 s while the service is unavailable. */
-  async get(name) {
-    const signal = AbortSignal.timeout(UNHEARD_MS)
-    for (const retries = new Retries(now() + UNHEARD_MS); ; ) {
-      try {
-        return await (await this.#send('/v1/get', { name }, signal)).json()
-      } catch (error) {
-        await retries.pause(error)
-      }
     }
   }
 
@@ -150,6 +260,48 @@ export class Holdfast {
     throw new HoldfastError({ retry_after_ms: after, ...problem, status: answer.status })
   }
 }
+
+const listOf = (names) => (typeof names === 'string' ? [names] : [...names])
+
+/** Sends a request and returns its JSON. It retries for up to 5 s while the service is unavailable. */
+async function call(send, path, body, key) {
+  const signal = AbortSignal.timeout(UNHEARD_MS)
+  for (const retries = new Retries(now() + UNHEARD_MS); ; ) {
+    try {
+      return await (await send(path, body, signal, key)).json()
+    } catch (error) {
+      if (error.status === 409) throw error
+      await retries.pause(error)
+    }
+  }
+}
+
+/** Presents a recipe's grant as the events of a hold. A grant with a secret is then resumed like any other. Below
+ * cluster level 5 it has none, and is renewed by requests. */
+function recipeEvents(send, ttlMs) {
+  return async (request, signal, push) => {
+    let sent = now()
+    const fromArrival = (data) => ({ ...data, expires_in_ms: data.expires_in_ms - (now() - sent) })
+    const grant = await (await request(signal)).json()
+    push({ event: 'granted', data: grant.secret ? grant : fromArrival(grant) })
+    while (!grant.secret && !signal.aborted) {
+      await new Promise((resolve) => {
+        const timer = setTimeout(() => (signal.removeEventListener('abort', stop), resolve()), ttlMs / 4)
+        const stop = () => clearTimeout(timer) // The promise is then never settled, and is garbage.
+        signal.addEventListener('abort', stop)
+      })
+      try {
+        sent = now()
+        push({ event: 'kept', data: fromArrival(await call(send, '/v1/renew', { lock_id: grant.lock_id, ttl_ms: ttlMs })) })
+      } catch (error) {
+        if (error.status < 500 && error.status !== 429) throw error
+      }
+    }
+    throw new Error('the response has ended')
+  }
+}
+
+const FINISH = Symbol('finish')
 
 class Lock {
   #secret // Without a secret the hold cannot be resumed, and hanging up releases it.
@@ -207,6 +359,18 @@ class Lock {
     }
   }
 
+  /** Ends the hold with a request that also releases it. If that request fails, `release` is still needed. */
+  async [FINISH](request) {
+    this.#released = true // The router reports this release as a loss, which it is not.
+    try {
+      await request()
+      this.#stream.close()
+    } catch (error) {
+      this.#released = false
+      throw error
+    }
+  }
+
   get #isActive() {
     return !this.#released && !this.signal.aborted
   }
@@ -256,6 +420,49 @@ class Lock {
   }
 }
 
+/** A run of `once`, or a claim. */
+class Job extends Lock {
+  #record
+  #done
+
+  constructor(grant, ttlMs, stream, send) {
+    super(grant, ttlMs, stream, send)
+    if (grant.window_ms !== undefined) this.windowMs = grant.window_ms
+    this.#record = async () => call(send, '/v1/done', { receipt: grant.receipt }, await randomKey())
+  }
+
+  /** Records that the work has succeeded, and releases the lock. Rejects with `LockLost` if it is too late for that. */
+  done() {
+    return (this.#done ??= this.#finish())
+  }
+
+  async #finish() {
+    try {
+      await this.confirm()
+      await this[FINISH](this.#record)
+    } catch (error) {
+      await this.release()
+      throw error.status === 409 ? new LockLost(this.name, error.code, error.detail) : error
+    }
+  }
+}
+
+class Leadership extends Lock {
+  #send
+
+  constructor(grant, ttlMs, stream, send) {
+    super(grant, ttlMs, stream, send)
+    this.#send = send
+  }
+
+  /** Replaces the value that observers see. */
+  async proclaim(value) {
+    await call(this.#send, '/v1/proclaim', { lock_id: this.id, value }).catch((error) => {
+      throw error.status === 409 ? new LockLost(this.name, error.code, error.detail) : error
+    })
+  }
+}
+
 /** A request, and the server-sent events of its response. */
 class Stream {
   sent = now()
@@ -263,8 +470,10 @@ class Stream {
   #events = []
   #wake
 
-  constructor(send) {
-    this.#read(send).catch((error) => this.#push({ error }))
+  /** `produce(send, signal, push)` replaces the reading of server-sent events. */
+  constructor(send, produce) {
+    const reading = produce ? produce(send, this.#connection.signal, (event) => this.#push(event)) : this.#read(send)
+    reading.catch((error) => this.#push({ error }))
   }
 
   /** Returns `{ event, data }`, `{ error }` at the end of the stream, or `{}` if nothing came in time. */

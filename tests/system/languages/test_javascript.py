@@ -2,18 +2,27 @@
 
 from __future__ import annotations
 
+import json
+import re
+import shutil
+import subprocess
+import sys
 from pathlib import Path
 
+import msgspec
 import pytest
 
 from holdfast.cluster import LocalCluster
+from holdfast_router.operations.messages import HoldLock
 from tests.support.optional import needs
+from tests.system.integration.examples import blocks
 
 from .scenario import Program, break_lock
 
 pytestmark = [needs("node"), pytest.mark.long]
 
 CLIENT = Path(__file__).parents[3] / "clientsdk/languages/javascript/holdfast.mjs"
+TSC = Path(sys.prefix) / "node_modules/.bin/tsc"
 
 
 def test_losing_the_lock_fires_the_abort_signal_and_appears_in_a_watch(cluster: LocalCluster) -> None:
@@ -60,7 +69,8 @@ try {{
 }}
 """
     with Program(["node", "--input-type=module", "-e", program], cluster) as running:
-        assert [running.said(), running.said()] == ["built", "an option must be ttlMs, waitMs or patienceMs, got ttl"]
+        assert running.said() == "built"
+        assert re.fullmatch(r"an option must be ttlMs, waitMs, .* or reason, got ttl", running.said())
         assert running.said() == "an option must be url or key, got apiKey"
 
 
@@ -74,3 +84,175 @@ for (const ttlMs of [100_000 / 3, '30000', '30s']) {{
 """
     with Program(["node", "--input-type=module", "-e", program], cluster) as running:
         assert [running.said() for _ in range(3)] == ["held", "held", "ttlMs must be a number of milliseconds, got 30s"]
+
+
+def run(program, cluster):
+    """Run a program in which ``holdfast`` is a client and ``assert`` is Node's module."""
+    head = f"import {{ Holdfast, LockLost }} from '{CLIENT}'\nimport assert from 'node:assert/strict'\n"
+    head += "import { setTimeout as sleep } from 'node:timers/promises'\nconst holdfast = new Holdfast()\n"
+    with Program(["node", "--input-type=module", "-e", f"{head}{program}\nconsole.log('ok')"], cluster) as running:
+        assert [running.said(), running.said()] == ["ok", "(the end)"]
+
+
+def test_every_field_of_a_hold_is_an_option_that_is_sent_and_declared(cluster):
+    # /v1/hold rejects a session.
+    fields = {field.name for field in msgspec.structs.fields(HoldLock)} - {"name", "resumable", "session"}
+    options = {re.sub(r"_(.)", lambda found: found[1].upper(), field): field for field in fields}
+    declared = CLIENT.with_suffix(".d.mts").read_text()
+    assert [option for option in options if f"  {option}?: " not in declared] == []
+    program = f"""
+let sent
+globalThis.fetch = async (_, {{ body }}) => ((sent = JSON.parse(body)), new Response('{{}}', {{ status: 400 }}))
+for (const [option, field] of Object.entries({json.dumps(options)})) {{
+  await assert.rejects(holdfast.lock('a', {{ [option]: 70_000 }}), {{ status: 400 }})
+  assert.ok(sent[field] > 60_000, option)
+}}
+"""
+    run(program, cluster)
+
+
+def test_options_take_effect_and_no_method_drops_an_unknown_one(cluster):
+    program = """
+const holder = async ({ name }) => (await holdfast.get(name)).holders[0]
+const shared = await holdfast.withLock('options/a', { mode: 'shared', metadata: '10.0.0.1:80' }, holder)
+assert.deepEqual([shared.mode, shared.metadata], ['shared', '10.0.0.1:80'])
+assert.equal((await holdfast.withLock('options/b', { mode: 'permits', permits: 2, capacity: 3 }, holder)).permits, 2)
+const first = await holdfast.lock('options/c', { waitMs: 3_600_000 })
+first.signal.onabort = () => first.release()
+await holdfast.withLock('options/c', { steal: true, reason: 'urgent', waitMs: Infinity }, () => {})
+assert.match(first.signal.reason.message, /stolen, urgent/)
+
+const [typo, work] = [{ metdata: 'x' }, () => {}]
+const calls = {
+  lock: ['a', typo], withLock: ['a', typo, work], once: ['a', typo, work], get: ['a', typo], claim: [typo],
+  withClaim: [typo, work], offer: ['a', typo], withdraw: ['a', typo], campaign: ['a', typo], lead: ['a', typo, work],
+  election: ['a', typo], gate: ['a', 1, typo], watch: ['a', typo], observe: ['a', typo],
+}
+for (const method of Object.getOwnPropertyNames(Holdfast.prototype).slice(1)) {
+  const result = holdfast[method](...calls[method])
+  await assert.rejects(result.next?.() ?? result, { name: 'TypeError', message: /got metdata/ })
+}
+for (const options of [new Map([['ttlMs', 1]]), 5000, { ttlMs: null }, { ttlMs: Infinity }, { lockDelayMs: NaN }]) {
+  await assert.rejects(holdfast.lock('a', options), TypeError)
+}
+"""
+    run(program, cluster)
+
+
+def test_wait_longer_than_the_routers_limit_is_split_into_requests(cluster):
+    program = """
+const [waits, send, start] = [[], fetch, Date.now]
+globalThis.fetch = async (url, request) => {
+  waits.push(JSON.parse(request.body).wait_ms)
+  if (waits.length > 3) return send(url, request)
+  const elapsed = waits.reduce((sum, wait) => sum + wait)
+  Date.now = () => start() + elapsed
+  return new Response('{"code": "lock-timeout"}', { status: 409 })
+}
+await holdfast.withLock('patient', { waitMs: 3_600_000 }, () => {})
+assert.deepEqual(waits.slice(0, 4), Array(4).fill(240_000))
+"""
+    run(program, cluster)
+
+
+RECIPES = """
+const fail = () => assert.fail('the work failed')
+const daily = { everyMs: 86_400_000, offsetMs: (Date.now() + 43_200_000) % 86_400_000, retry: true, ttlMs: 2000 }
+await assert.rejects(holdfast.once(`${own}job`, daily, fail), /the work failed/)
+const outlastTtl = async (run) => (await sleep(2500), run.windowMs < Date.now())
+assert.deepEqual(await holdfast.once(`${own}job`, daily, outlastTtl), { ran: true, value: true })
+assert.deepEqual(await holdfast.once(`${own}job`, daily, fail), { ran: false, running: false })
+
+const orders = { prefix: `${own}orders/`, waitMs: 20_000 }
+assert.equal(await holdfast.offer([`${own}orders/1`, `${own}orders/2`]), 2)
+assert.equal(await holdfast.withdraw(`${own}orders/2`), 1)
+await assert.rejects(holdfast.withClaim(orders, fail), /the work failed/)
+const claim = await holdfast.withClaim(orders, (claim) => claim)
+assert.deepEqual([claim.name, claim.signal.aborted], [`${own}orders/1`, false])
+await assert.rejects(holdfast.claim({ ...orders, waitMs: 0 }), { code: 'lock-timeout' })
+
+const observed = holdfast.observe(`${own}leader`)
+const leaderIs = async (value) => {
+  while ((await observed.next()).value?.value !== value);
+}
+await leaderIs(undefined)
+await holdfast.lead(`${own}leader`, { value: 'a' }, async (leadership) => {
+  await leaderIs('a')
+  await leadership.proclaim('b')
+  await leaderIs('b')
+  assert.equal((await holdfast.election(`${own}leader`)).leader.token, leadership.token)
+})
+await leaderIs(undefined)
+await observed.return()
+
+await holdfast.gate(`${own}gate`, 7, { keepMs: 60_000 })
+await assert.rejects(holdfast.gate(`${own}gate`, 6), { code: 'token-too-old', newest: 7 })
+
+await holdfast.withLock(`${own}files`, { tree: true }, () =>
+  assert.rejects(holdfast.lock(`${own}files/a`, { tree: true }), { code: 'lock-timeout' }))
+"""
+WITHOUT_SECRETS = """
+const send = fetch
+globalThis.fetch = (url, request) => send(url, { ...request, body: request.body?.replace(',"resumable":true', '') })
+"""
+
+
+@pytest.mark.parametrize("prelude", ["", WITHOUT_SECRETS], ids=["resumable", "renewed by requests"])
+def test_recipes_work(cluster, prelude):
+    run(f"const own = 'recipes-{len(prelude)}/'\n{prelude}{RECIPES}", cluster)
+
+
+def test_claim_that_is_lost_is_not_recorded_as_done(cluster):
+    program = """
+await holdfast.offer('lost/1')
+await assert.rejects(holdfast.withClaim({ prefix: 'lost/' }, async ({ name, signal }) => {
+  const thief = await holdfast.lock(name, { steal: true, now: true, waitMs: 20_000 })
+  await thief.release()
+}), LockLost)
+assert.equal(await holdfast.withdraw('lost/1'), 1)
+"""
+    run(program, cluster)
+
+
+def test_recipes_in_the_readme_run(cluster):
+    example = blocks(CLIENT.with_name("README.md").read_text(), "js")[-1].replace("./holdfast.mjs", str(CLIENT))
+    with Program(["node", "--input-type=module", "-e", example], cluster) as running:
+        assert [running.said().split()[0] for _ in range(4)] == ["report", "billing", "led", "(the"]
+
+
+TYPED = """
+import { Holdfast, HoldfastError, LockLost, type LockState } from 'holdfast-locks'
+
+const holdfast = new Holdfast({ url: 'https://locks.example.com' })
+const token: number = await holdfast.withLock('a', { mode: 'shared', metadata: 'x' }, async (lock) => lock.token)
+const state: LockState = await holdfast.withLock('a', ({ name }) => holdfast.get(name))
+const result = await holdfast.once('job', { everyMs: 1000 }, (run) => run.windowMs)
+const window: number = result.ran ? result.value : 0
+for await (const leader of holdfast.observe('a')) leader?.value.length
+await (await holdfast.claim({ prefix: 'a' })).done().catch((error) => error instanceof LockLost && error.reason)
+// @ts-expect-error
+await holdfast.lock('a', { ttl: 5 })
+// @ts-expect-error
+await holdfast.lock('a', { mode: 'read' })
+// @ts-expect-error
+await holdfast.once('job', {}, () => {})
+// @ts-expect-error
+await holdfast.claim({ prefix: 'a', names: ['b'] })
+// @ts-expect-error
+await holdfast.withLock('a', (lock) => lock.proclaim('b'))
+"""
+
+
+@needs(lambda: "" if TSC.exists() else "TypeScript is not installed: make browser")
+def test_package_has_types_for_all_methods_that_typescript_accepts(tmp_path):
+    package = tmp_path / "node_modules/holdfast-locks"
+    package.mkdir(parents=True)
+    for name in ["package.json", *json.loads(CLIENT.with_name("package.json").read_text())["files"]]:
+        shutil.copy(CLIENT.with_name(name), package)
+    listing = "import { Holdfast } from 'holdfast-locks'; console.log(...Object.getOwnPropertyNames(Holdfast.prototype))"
+    methods = subprocess.check_output(["node", "--input-type=module", "-e", listing], cwd=tmp_path, text=True).split()
+    every = f"const all: Record<keyof Holdfast, 1> = {json.dumps(dict.fromkeys(methods[1:], 1))}"
+    (tmp_path / "program.mts").write_text(TYPED + every)
+    command = [TSC, "--strict", "--noEmit", "--module", "nodenext", "--target", "es2022", "program.mts"]
+    checked = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=False)
+    assert checked.returncode == 0, checked.stdout
