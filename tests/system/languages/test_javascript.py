@@ -13,7 +13,7 @@ import msgspec
 import pytest
 
 from holdfast.cluster import LocalCluster
-from holdfast_router.operations.messages import HoldLock
+from holdfast_router.operations.requests import HoldLock
 from tests.support.optional import needs
 from tests.system.integration.examples import blocks
 
@@ -249,7 +249,9 @@ def test_package_has_types_for_all_methods_that_typescript_accepts(tmp_path):
     package.mkdir(parents=True)
     for name in ["package.json", *json.loads(CLIENT.with_name("package.json").read_text())["files"]]:
         shutil.copy(CLIENT.with_name(name), package)
-    listing = "import { Holdfast } from 'holdfast-locks'; console.log(...Object.getOwnPropertyNames(Holdfast.prototype))"
+    listing = (
+        "import { Holdfast } from 'holdfast-locks'; console.log(...Object.getOwnPropertyNames(Holdfast.prototype))"
+    )
     methods = subprocess.check_output(["node", "--input-type=module", "-e", listing], cwd=tmp_path, text=True).split()
     every = f"const all: Record<keyof Holdfast, 1> = {json.dumps(dict.fromkeys(methods[1:], 1))}"
     (tmp_path / "program.mts").write_text(TYPED + every)
