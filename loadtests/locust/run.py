@@ -20,6 +20,7 @@ import msgspec
 
 from holdfast.bench import report as bench_report
 from holdfast.cluster import ClusterError, LocalCluster
+from holdfast.protocol.installation import uncompiled_advice
 
 from . import report
 from .catalogue import INTERFACES, SCENARIOS, SHAPES, user_classes
@@ -99,6 +100,7 @@ def _complete(path: Path, watch: CpuMonitor) -> None:
     figures = msgspec.json.decode(path.read_bytes(), type=Figures)
     figures.used = watch.used
     figures.machine = msgspec.to_builtins(bench_report.machine())
+    figures.machine["servers"] = "not compiled" if uncompiled_advice() else "compiled"
     figures.commit = bench_report.commit()
     path.write_bytes(msgspec.json.encode(figures))
 

@@ -68,7 +68,7 @@ def cluster(tmp_path_factory):
             environment={**os.environ, **cluster.environment},
         )  # fmt: skip
         cluster.slow_key = json.loads(created.stdout)["api_key"]
-        with second_router(cluster) as addresses:
+        with second_router(cluster) as (_, addresses):
             cluster.settings = {
                 **cluster.environment,
                 **addresses,
@@ -86,7 +86,7 @@ def addresses_of(ports):
 
 @contextmanager
 def second_router(cluster):
-    """Run a router that requires client certificates, and provide the variables with its addresses."""
+    """Run a router that requires client certificates, and provide it and the variables with its addresses."""
     ports, tls = free_ports(3), cluster.authority.parent
     options = {
         **{flag: f"127.0.0.1:{port}" for flag, port in zip(("--listen", "--http", "--grpc"), ports, strict=True)},
@@ -100,7 +100,7 @@ def second_router(cluster):
     with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL) as router:
         try:
             assert router.stdout.readline(), "the router did not start"
-            yield addresses_of(ports)
+            yield router, addresses_of(ports)
         finally:
             router.kill()
 
@@ -154,6 +154,43 @@ def test_failed_connections_fail_the_run_on_all_interfaces(cluster, tmp_path, fa
     assert code == 1
     assert {interface for (interface, _), row in rows.items() if row["num_failures"]} == set(INTERFACES)
     assert all(row["num_failures"] == row["num_requests"] for row in rows.values() if row["name"] != "connect")
+
+
+KILLING = """
+import os
+import gevent
+from locust import events, task
+from holdfast.locust import HoldfastUser
+
+class Checkout(HoldfastUser):
+    waiting = []
+
+    @task
+    def wait_for_ever(self):
+        self.acquire("killed/" + self.through)
+        self.waiting.append(self)
+        if len(self.waiting) == 3:
+            gevent.spawn(os.kill, int(os.environ["ROUTER"]), 9)
+        self.acquire("killed/" + self.through, wait=200)
+
+@events.init.add_listener
+def quit_when_the_others_have_failed(environment, **_):
+    def watch():
+        while min(environment.stats.get("acquire", kind).num_failures for kind in ("HTTP", "GRPC")) < 2:
+            gevent.sleep(0.05)
+        environment.runner.quit()
+
+    gevent.spawn(watch)
+"""
+
+
+def test_router_that_dies_while_users_wait_fails_the_run_on_all_interfaces(cluster, tmp_path):
+    with second_router(cluster) as (router, addresses):
+        variables = {**cluster.settings, **addresses, "ROUTER": str(router.pid)}
+        code, rows, _ = locust(tmp_path, KILLING + ALL_INTERFACES, variables)
+    assert code == 1
+    assert all(rows[row]["num_failures"] for row in on_all("acquire"))
+    assert [name for _, name in rows if "503" in name or "busy" in name] == []
 
 
 def test_scenarios_create_their_tenants_over_tls_or_do_not_run(cluster, tmp_path):

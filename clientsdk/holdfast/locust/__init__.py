@@ -7,6 +7,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
+from holdfast.protocol.installation import install_command
+
 from ._results import Grant, Outcome, RequestFailed
 
 if TYPE_CHECKING:
@@ -24,5 +26,5 @@ def __getattr__(name: str) -> Any:
     except ModuleNotFoundError as error:
         if error.name not in ("locust", "gevent", "flask"):
             raise
-        raise ModuleNotFoundError("HoldfastUser needs Locust: install Holdfast with its 'locust' extra") from error
+        raise ModuleNotFoundError(f"HoldfastUser needs more packages: {install_command('locust')}") from error
     return HoldfastUser

@@ -16,6 +16,7 @@ holdfast_lock() ( # a subshell: options, variables and traps are its own
   _hf_separators=$(printenv IFS && echo .) # The dot protects a final line break.
   unset IFS
   _hf_name=$1 _hf_wait=0 _hf_ttl=30000 # All times are in milliseconds.
+  case $1 in --wait=* | --ttl=*) _holdfast_refuse "NAME must come first, got the option ${1%%=*}" ;; esac
   [ $# -eq 0 ] || shift
   while :; do
     case $1 in

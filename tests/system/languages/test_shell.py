@@ -230,6 +230,8 @@ def test_seconds_are_decimal(cluster, tmp_path, option, ttl_ms):
     ("arguments", "code", "words"),
     [
         ("a --ttl 1.5", 64, "--ttl must be a whole number of seconds, got '1.5'"),
+        ("a --shared", 64, "usage: holdfast_lock NAME"),
+        ("--wait=5", 64, "NAME must come first, got the option --wait"),
         ("a --wait 5m", 64, "--wait must be a whole number of seconds, got '5m'"),
         ('a --ttl "$HOLDFAST_API_KEY"', 64, "got an API key"),
         ("'a\n'", 64, "control characters"),
