@@ -204,8 +204,9 @@ export class Holdfast {
     const free = now() + waitMs
     const retries = new Retries(free + patienceMs)
     let [resumable, key] = [true, await randomKey()]
-    for (let least = 0; ; ) {
-      const wait = Math.ceil(Math.min(Math.max(free - now(), least), ROUND_MS))
+    // A recipe's request must be repeated unchanged, wait included, for as long as it may have been carried out.
+    for (let least = 0, unchanged; ; ) {
+      const wait = unchanged ?? Math.ceil(Math.min(Math.max(free - now(), least), ROUND_MS))
       const body = { ...fields, wait_ms: wait, resumable }
       const request = (signal) => send(path, body, signal, key)
       const stream = new Stream(request, Kind === Lock ? undefined : recipeEvents(send, ttlMs))
@@ -214,7 +215,8 @@ export class Holdfast {
         return new Kind(data, ttlMs, stream, send)
       }
       stream.close()
-      if (error.status === 409) key = await randomKey() // That request has ended.
+      if (error.status === 409) [key, unchanged] = [await randomKey()] // That request has ended.
+      else if (Kind !== Lock && !error.definite) unchanged = wait
       const hasWaited = error.code === 'lock-timeout' || (error.code === 'not-due' && now() - stream.sent > wait / 2)
       if (event === 'granted') {
         // The grant took long. A copy of the request gets the same grant, with a fresh count of its time.

@@ -188,8 +188,8 @@ await observed.return()
 await holdfast.gate(`${own}gate`, 7, { keepMs: 60_000 })
 await assert.rejects(holdfast.gate(`${own}gate`, 6), { code: 'token-too-old', newest: 7 })
 
-await holdfast.withLock(`${own}files`, { tree: true }, () =>
-  assert.rejects(holdfast.lock(`${own}files/a`, { tree: true }), { code: 'lock-timeout' }))
+await holdfast.withLock(`{${own}}/files`, { tree: true }, () =>
+  assert.rejects(holdfast.lock(`{${own}}/files/a`, { tree: true }), { code: 'lock-timeout' }))
 """
 WITHOUT_SECRETS = """
 const send = fetch
@@ -210,6 +210,24 @@ await assert.rejects(holdfast.withClaim({ prefix: 'lost/' }, async ({ name, sign
   await thief.release()
 }), LockLost)
 assert.equal(await holdfast.withdraw('lost/1'), 1)
+"""
+    run(program, cluster)
+
+
+def test_recipe_whose_response_is_lost_is_retried_and_gets_the_same_grant(cluster):
+    program = """
+const [send, lost] = [fetch, {}]
+globalThis.fetch = async (url, request) => {
+  const response = await send(url, request)
+  if (lost[url] || !/once|claim|campaign|done/.test(url)) return response
+  lost[url] = await response.json()
+  throw new TypeError('fetch failed')
+}
+const tokenOf = (path) => lost[`${process.env.HOLDFAST_HTTP_URL}/v1/${path}`].token
+await holdfast.offer(['retried/1', 'retried/2'])
+assert.equal(await holdfast.withClaim({ prefix: 'retried/' }, ({ token }) => token), tokenOf('claim'))
+assert.equal((await holdfast.once('retried', { everyMs: 86_400_000 }, ({ token }) => token)).value, tokenOf('once'))
+assert.equal(await holdfast.lead('retried-leader', { waitMs: 5000 }, ({ token }) => token), tokenOf('campaign'))
 """
     run(program, cluster)
 
