@@ -119,3 +119,16 @@ async def test_http_batch_that_spans_groups_neither_waits_nor_pays_for_down_grou
         assert len(results) == 102
         assert [at for at, result in enumerate(results) if result["status"] == 200] == [1]
         assert results[0]["problem"]["detail"].startswith("group 2 does not respond")
+
+
+async def test_http_claim_that_spans_groups_continues_while_claims_for_down_group_are_limited(tenant):
+    down, healthy = tenant.name_in(DOWN), tenant.name_in(HEALTHY)
+    calls = [asyncio.ensure_future(tenant.http.post("/v1/claim", {"names": [down]})) for _ in range(IN_FLIGHT + 1)]
+    try:
+        with pytest.raises(RequestFailed, match=r"^unavailable: "):
+            await next(asyncio.as_completed(calls))
+        assert (await tenant.http.post("/v1/claim", {"names": [down, healthy]}))["name"] == healthy
+    finally:
+        for call in calls:
+            call.cancel()
+        await asyncio.gather(*calls, return_exceptions=True)

@@ -22,8 +22,8 @@ from holdfast._steps.once import Starting
 from holdfast._steps.parallel import ask_each
 from holdfast._steps.windows import windows_of
 from holdfast._util.arguments import metadata_of
-from holdfast.core import finish
 from holdfast.core.client import ClientCore
+from holdfast.core.finish import Finish, Record, Work
 from holdfast.core.lock import Hold
 from holdfast.errors import HoldfastError, LockLost, NotHeld, Unavailable, after_a_change
 from holdfast.protocol.frames import Kind, LockView, Options, Reason
@@ -42,7 +42,7 @@ from .resumable import HoldSecrets
 from .signed_text import RECEIPT, Receipt, TextSigner
 from .streams import leader_of
 
-HISTORIES_KEPT: Final = 64
+HISTORIES_KEPT: Final = 32
 """The number of tenants for which the router remembers which groups had no offers or were slow."""
 
 log = logging.getLogger("holdfast.router")
@@ -131,7 +131,7 @@ class _Start(Starting, _Taking):
         return self._window_ms
 
     @property
-    def unrecorded(self) -> finish.Record | None:
+    def unrecorded(self) -> Record | None:
         """The record that a successful run still needs."""
         return self._record if self._retry else None
 
@@ -211,10 +211,10 @@ class RecipeOperations:
                 return await self._locks.release(caller, release)
             except NotHeld:
                 raise LockLost(receipt.name, receipt.token, Reason.EXPIRED, "its window stays used") from None
-        work = finish.Work(receipt.name, receipt.token, link.core.clock() + TIMEOUT_MS)
-        record, waiter = finish.Record(receipt.kind, receipt.value, receipt.ttl_ms), link.waiter()
+        work = Work(receipt.name, receipt.token, link.core.clock() + TIMEOUT_MS)
+        record, waiter = Record(receipt.kind, receipt.value, receipt.ttl_ms), link.waiter()
         link.core.check_open()
-        finish.Finish(link.core, work, record, waiter, link.trace, patient=False)
+        Finish(link.core, work, record, waiter, link.trace, patient=False)
         with after_a_change():  # A rejected attempt is repeated in the background.
             await waiter
         if receipt.secret:
@@ -270,7 +270,7 @@ class RecipeOperations:
         secret = self._secrets.make(caller.tenant, grant.name, grant.token) if taking.is_resumable else ""
         return op.RecipeGrant(**asdict(grant), secret=secret)
 
-    def _receipt(self, caller: Caller, grant: op.RecipeGrant, record: finish.Record | None) -> str:
+    def _receipt(self, caller: Caller, grant: op.RecipeGrant, record: Record | None) -> str:
         kind, value, ttl_ms = record or (None, 0, 0)
         receipt = Receipt(grant.name, grant.token, grant.secret, kind, value, ttl_ms)
         return self._signer.sign(caller.tenant, RECEIPT, receipt)

@@ -523,11 +523,12 @@ async def test_schemathesis_finds_no_server_error_or_schema_violation(
 ) -> None:
     """Schemathesis runs as the administrator of its own tenant, and ends up creating as many keys as are allowed.
 
-    ``watch`` and ``hold`` are excluded because their responses never end (see tests/router/grpc/test_event_stream.py
-    and tests/router/http/test_hold.py). The ``ignored_auth`` check is off because an address that sends thirty wrong
-    keys is throttled instead of getting 401 (see tests/system/isolation/test_fronts.py); a test above shows that every
-    operation requires a key. The checks of a resource after DELETE are off because a session is not created under the
-    id that deletes it. The coverage phase grows with the document, so only ``make api`` runs it.
+    ``watch``, ``observe`` and ``hold`` are excluded because their responses never end (see
+    tests/router/grpc/test_event_stream.py and tests/router/http/test_hold.py), and ``claim`` because it waits out its
+    ``wait_ms`` for any new prefix (see test_recipes.py). The ``ignored_auth`` check is off because an address that
+    sends thirty wrong keys is throttled instead of getting 401 (see tests/system/isolation/test_fronts.py); a test
+    above shows that every operation requires a key. The checks of a resource after DELETE are off because a session is
+    not created under the id that deletes it. The coverage phase grows with the document, so only ``make api`` runs it.
     """
     at_length = examples == EXAMPLES_AT_LENGTH
     async with client_of(cluster, cluster.operator_key) as operator:
@@ -542,7 +543,7 @@ async def test_schemathesis_finds_no_server_error_or_schema_violation(
         f"{cluster.http_url}/openapi.json", "--checks", ",".join(checks),
         "--header", f"Authorization: Bearer {made['api_key']}", "--max-examples", str(examples), "--no-color",
         "--phases", "examples,coverage,fuzzing" if at_length else "examples,fuzzing",
-        "--exclude-operation-id", "watch", "--exclude-operation-id", "hold",
+        *(f"--exclude-operation-id={name}" for name in ("watch", "observe", "hold", "claim")),
         "--continue-on-failure", *(() if at_length else ("--seed", "1")),
     ]  # fmt: skip
     ran = await asyncio.create_subprocess_exec(*command, cwd=tmp_path, stdout=subprocess.PIPE, stderr=subprocess.STDOUT)

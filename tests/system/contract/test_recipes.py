@@ -257,6 +257,7 @@ async def test_repeated_request_gets_the_same_grant(call, name, recipe, fields):
     assert (await call(recipe, name=name, request_id=name, **fields))["token"] == first["token"]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("recipe", ["campaign", "once", "claim"])
 async def test_caller_that_leaves_while_waiting_gets_no_lock(connect, operator, name, recipe):
     async def waiters_are(count):
@@ -358,6 +359,7 @@ async def test_repeated_claim_and_done_get_their_first_responses(cluster, name):
     await call.close()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("recipe", ["once", "claim"])
 async def test_resumable_grant_survives_a_release_without_its_secret_until_it_is_done(cluster, sdk, name, recipe):
     call = Http(cluster, cluster.api_key)
