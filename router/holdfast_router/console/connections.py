@@ -61,6 +61,7 @@ class _Search(Struct, frozen=True):
 class _Found(Struct, frozen=True):
     connections: list[ConnectionView]
     total: int
+    looked_at: int
 
 
 _SEARCH: Final = Query("console.connections", _Search, _Found)
@@ -89,17 +90,18 @@ class ClusterConnections:
         key = "" if operator or (me.role == KeyRole.ADMIN and not me.prefix) else me.key
         gathered = await self._routers.peers.gather(_SEARCH, _Search(query, tenant, key, operator))
         found = gathered.responses.values()
+        self._routers.looked(me.tenant, max(each.looked_at for each in found))
         first = _first([view for each in found for view in each.connections], query)
         return ConnectionList(first, sum(each.total for each in found), self._routers.coverage(gathered, operator))
 
     def _own(self, search: _Search) -> _Found:
-        text = search.query.text.casefold()
+        text, views = search.query.text.casefold(), list(self._views(search))
         found = [
             view
-            for view in self._views(search)
+            for view in views
             if text in f"{view.address}\n{view.key}\n{view.key_name}\n{view.client}\n{view.router}".casefold()
         ]
-        return _Found(_first(found, search.query), len(found))
+        return _Found(_first(found, search.query), len(found), len(views))
 
     def _views(self, search: _Search) -> Iterator[ConnectionView]:
         tenants, now_s, router = self._tenants(), monotonic(), name_of(self._routers.peers.me, search.operator)

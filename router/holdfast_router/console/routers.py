@@ -19,6 +19,8 @@ QUERIES_PER_S: Final = 20
 QUERIES_BURST: Final = 100
 """The limits on a tenant's console requests that go to all routers. They are separate from the limit on administrative
 requests, so that open pages cannot keep a small tenant from revoking a key."""
+ROWS_PER_QUERY: Final = 100
+"""The number of rows that a router may scan for the cost of one request."""
 BUCKETS_KEPT: Final = 1000
 
 
@@ -63,3 +65,8 @@ class Routers:
         if not self._buckets[tenant].take(1, now):
             text = f"the console accepts {QUERIES_PER_S} requests per second from a tenant: close some of its pages"
             raise Throttled(text, ceil(1000 / QUERIES_PER_S), "administration", QUERIES_PER_S)
+
+    def looked(self, tenant: int, rows: int) -> None:
+        """Charge a tenant for the rows that its query has scanned. The cost delays its next queries."""
+        if tenant in self._buckets:
+            self._buckets[tenant].charge(min(rows // ROWS_PER_QUERY, QUERIES_BURST // 2), self._clock())

@@ -181,7 +181,11 @@ def test_queries_to_all_routers_are_limited_per_tenant() -> None:
         routers.charge(1)
     with pytest.raises(Throttled):
         routers.charge(1)
-    routers.charge(2)
+    for _ in range(2):
+        routers.charge(2)
+        routers.looked(2, 10_000)
+    with pytest.raises(Throttled):
+        routers.charge(2)
 
 
 def test_routers_count_as_missing_if_no_node_relays_messages() -> None:
