@@ -10,6 +10,7 @@ from typing import Annotated, Final, Literal
 from msgspec import Meta, Struct
 
 from holdfast.protocol.limits import LIST_PAGE_MAX
+from holdfast.protocol.process_info import unpack_process
 from holdfast.protocol.tenants import OPERATOR, KeyRole, Principal, Tenant
 
 from ..operations.requests import Asked
@@ -34,6 +35,7 @@ class ConnectionView(Struct, frozen=True):
     key: str
     key_name: str
     client: str
+    """The process as the client describes it, or else the name of its software."""
     router: str
     age_ms: int
     received: int
@@ -115,9 +117,13 @@ class ClusterConnections:
             if who.key not in key_names:
                 key_names |= {key.id: key.name for key in tenant.keys}
             yield ConnectionView(
-                caller.connection.peer, tenant.id, who.key, key_names.get(who.key, ""), caller.agent, router,
+                caller.connection.peer, tenant.id, who.key, key_names.get(who.key, ""), _client(caller), router,
                 int(1000 * (now_s - caller.since_s)), caller.connection.received, caller.outstanding, caller.paused,
             )  # fmt: skip
+
+
+def _client(caller: ClientConnection) -> str:
+    return str(unpack_process(caller.process) or caller.agent)
 
 
 def _first(views: list[ConnectionView], query: ConnectionQuery) -> list[ConnectionView]:

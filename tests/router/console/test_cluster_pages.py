@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import threading
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
@@ -76,6 +77,7 @@ def test_console_shows_work_of_other_router_and_says_when_it_is_down(
             assert browser.texts(".note") == []
             browser.open("connections?text=first")
             assert [row["Tenant"] for row in browser.rows("Connections") if row["Router"].endswith(port)] == ["far"]
+            browser.one("tbody td", f"pid {os.getpid()}")
             check_accessible(browser)
             browser.open("traces?only=waited")
             assert column(browser, "Recent traces", "Router")[0].endswith(port)
@@ -91,6 +93,9 @@ def test_console_shows_work_of_other_router_and_says_when_it_is_down(
             assert port in browser.one(".partial", "cover 1 of 2 routers").text
         browser.sign_in(key)
         assert "One router is down" in browser.one(".partial", "cover 1 of 2 routers").text
+        browser.open("usage")
+        browser.one("main .note", "may be too low")
+        browser.open("overview")
         browser.press("Last 24 hours")
         browser.one(".scale", "1 d ago")
         browser.one("main .note", "Partial history")

@@ -4,7 +4,7 @@ import { bar, h, hint, note, number, panel, table } from "./dom.js";
 import { reasonOf, refusals, summed } from "./outcomes.js";
 import { rangeChoice, rangeName, rangeOf } from "./overview.js";
 import { QUOTAS, editQuotas } from "./tenant_forms.js";
-import { loadUsage } from "./usage.js";
+import { incomplete, loadUsage } from "./usage.js";
 
 function failureTable(caption, counts) {
   const timeouts = counts.timeouts ? [["wait timed out", counts.timeouts]] : [];
@@ -41,7 +41,7 @@ export const quotas = {
       table("Quotas", [["Quota"], ["Used now", "figure"], ["Limit", "figure"], ["Utilization", "part"]], rows, ""),
       hint("A session counts once in each group that it uses."),
       chart && rangeChoice(scope, "quotas"),
-      h("div", { class: "panels", "data-key": "panels" }, lately, ever && panel("All refusals and timeouts", ever)),
+      h("div", { class: "panels", "data-key": "panels" }, lately, ever && panel("All refusals and timeouts", incomplete(usage), ever)),
     ];
   },
 };

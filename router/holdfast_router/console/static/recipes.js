@@ -2,7 +2,7 @@
 
 import { ask, query } from "./api.js";
 import { duration, elapsed, h, hint, number, own } from "./dom.js";
-import { caller, holder, nameOf, prefixOf, search } from "./locks.js";
+import { nameOf, origin, prefixOf, search } from "./locks.js";
 import { sortable } from "./sorting.js";
 
 const SHOWN = 200;
@@ -10,7 +10,7 @@ const DATE_MS_MAX = 8.64e15;
 const dated = new Intl.DateTimeFormat(undefined, { dateStyle: "medium", timeStyle: "long" });
 
 /** Return a page that lists one kind of recipe. `rows` converts what the router has found into the rows of a table. */
-const page = (id, title, { columns, rows, empty, explanation }) => ({
+const page = (id, title, { columns, rows, empty, explanation, order = { by: "name" } }) => ({
   id,
   title,
   every: 10_000,
@@ -28,15 +28,15 @@ const page = (id, title, { columns, rows, empty, explanation }) => ({
     const all = rows(scope, found);
     const shown = (scope.kept.shown ??= SHOWN);
     return [
+      hint(explanation),
       search(scope, id),
       cursor && [
         h("p", { class: "note warn" }, h("strong", {}, "Partial figures."), ` Only ${number(looked_at)} names were checked. ` +
           "Search by prefix, or check more."),
         button("Check more names", () => (scope.kept.scans += 1)),
       ],
-      sortable(scope, title, columns, all, cursor ? "None of the checked names matches." : empty, { order: { by: "name" }, limit: shown }),
+      sortable(scope, title, columns, all, cursor ? "None of the checked names matches." : empty, { order, limit: shown }),
       all.length > shown && button("Show more", () => (scope.kept.shown += SHOWN)),
-      hint(explanation),
     ].filter(Boolean);
   },
 });
@@ -60,7 +60,7 @@ export const jobs = page("jobs", "Jobs", {
         cells: [
           nameOf(scope, lock),
           [timeOf(value), h("small", { class: "below" }, age < 0 ? ` in ${duration(-age)}` : ` ${duration(age)} ago`)],
-          run ? [h("span", { class: "good" }, `running for ${elapsed(run.held_ms)}`), h("small", { class: "below" }, " ", caller(run))] : "idle",
+          run ? [h("span", { class: "good" }, `running for ${elapsed(run.held_ms)}`), h("small", { class: "below" }, " ", origin(run))] : "idle",
           number(lock.waiters),
           remaining_ms ? duration(remaining_ms) : "never",
         ],
@@ -95,12 +95,14 @@ export const queues = page("queues", "Queues", {
       ],
     })),
   empty: "No names are offered. To offer work, use client.offer().",
-  explanation: "A queue is the offered names that are the same up to their last / or :. A name is claimed while a worker holds it.",
+  explanation: "A queue is the offered names that are the same up to their last slash or colon. A name is claimed while a worker holds it.",
 });
 
 export const elections = page("elections", "Elections", {
+  // Terms usually last far longer than the holds of ordinary locks.
+  order: { by: "held_ms", descending: true },
   columns: [
-    ["Election", "named", "name"], ["Leader's value", null, "value"], ["Key and address"], ["Leading for", "figure", "held_ms"],
+    ["Election", "named", "name"], ["Leader's value", null, "value"], ["Leader"], ["Leading for", "figure", "held_ms"],
     ["Token", "figure", "token"], ["Other candidates", "figure", "waiters"],
   ],
   rows: (scope, found) =>
@@ -112,7 +114,7 @@ export const elections = page("elections", "Elections", {
         cells: [
           nameOf(scope, lock),
           leader.metadata ? own(leader.metadata) : leader.metadata_base64 ? own(`base64: ${leader.metadata_base64}`) : "–",
-          caller(leader) || holder(lock),
+          origin(leader),
           elapsed(leader.held_ms),
           String(leader.token),
           number(lock.waiters),

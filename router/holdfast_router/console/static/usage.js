@@ -14,6 +14,15 @@ const lockHours = (usage) => hours.format(usage.lock_ms / 3_600_000);
 const percentile = (times, which) => (times.count ? elapsed(times[which]) : "–");
 const counted = (counts) => Object.entries(counts).filter(([, count]) => count).sort(([, one], [, other]) => other - one);
 
+const FIGURES = { reads: "reads", rate: "rates", refusals: "refusals", handover: "hand-over times" };
+
+/** Return a notice if some figures of these tenants may be too low. */
+export function incomplete(...tenants) {
+  const names = [...new Set(tenants.flatMap((one) => one?.partial ?? []))].map((name) => FIGURES[name] ?? name);
+  const text = ` A server has not reported, so these totals may be too low: ${names.join(", ")}.`;
+  return names.length > 0 && h("p", { class: "note warn", "data-key": "incomplete" }, h("strong", {}, "Partial figures."), text);
+}
+
 /** Load the usage of the page's tenant, or a note if it is unavailable. Return null if the key may not see the usage. */
 export async function loadUsage(scope) {
   if (!usage.allowed(scope.me)) return null;
@@ -93,6 +102,7 @@ export const usage = {
   load: (scope) => (scope.tenant ? loadUsage(scope) : orNote(loadAll(scope))),
   view: (scope, found) =>
     note(found) || [
+      scope.tenant ? incomplete(found) : incomplete(...found.tenants),
       scope.tenant ? ofOne(found) : ofAll(scope, found),
       hint("Totals survive restarts and never decrease. For billing, use the difference between two readings of ",
         h("code", {}, "holdfast usage --json"), ". Hand-overs are counted since each node's last restart."),
