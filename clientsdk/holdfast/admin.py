@@ -14,7 +14,7 @@ import sys
 import weakref
 from collections.abc import AsyncIterator, Callable, Generator
 from types import TracebackType
-from typing import Any, Final, TypeVar
+from typing import Any, Final, Literal, TypeVar
 
 from ._client.reprs import client_repr
 from ._transport import confinement
@@ -349,22 +349,33 @@ class Admin:
 
     # Locks and sessions.
 
-    async def locks(self, tenant: str = "", prefix: str = "") -> AsyncIterator[LockDetail]:
+    async def locks(
+        self, tenant: str = "", prefix: str = "", *, order: Literal["", name, age] = ""
+    ) -> AsyncIterator[LockDetail]:
         """Iterate over the locks of a tenant that are in use.
 
         Args:
             tenant: The id of the tenant. The default is the tenant of the API key.
             prefix: The prefix that the lock names must have. By default all locks are listed.
+            order: With ``"name"``, the locks are sorted by name. With ``"age"``, the held locks are listed with the
+                oldest first. Each lock then shows only its oldest holder. Every page scans all the tenant's names, so
+                use an order to find the first locks, not to read them all.
 
         Yields:
             The state of each lock.
 
         Raises:
             NotFound: If the tenant does not exist.
+            Unavailable: If a sorted list would be incomplete.
         """
         cursor = ""
         while True:
-            page = await self._page(administration.ListLocks(tenant, prefix, cursor, PAGE), administration.LockList)
+            request = administration.ListLocks(tenant, prefix, cursor, PAGE, order)
+            page = await self._page(request, administration.LockList)
+            if page.incomplete_groups:
+                raise Unavailable(
+                    f"groups {page.incomplete_groups} could not be read completely: see 'holdfast status'"
+                )
             for lock in page.locks:
                 yield lock
             if not (cursor := page.cursor):

@@ -22,3 +22,8 @@ def test_json_has_no_control_characters(capfd):
     assert shown.isprintable()
     assert "ü" in shown
     assert json.loads(shown) == text
+
+
+def test_one_very_long_cell_widens_only_its_own_row(capfd):
+    print_rows(("name", "owner"), [("a", 1), ("x" * 512, 2), ("b", 3)])
+    assert capfd.readouterr().out.splitlines() == ["name  owner", "a     1", "x" * 512 + "  2", "b     3"]

@@ -7,16 +7,23 @@ log entry does never depends on an interpreter's Unicode tables.
 from __future__ import annotations
 
 import os
+import re
 import socket
 import sys
 from typing import Final
 
 from msgspec import Struct
+from msgspec.structs import asdict
 
 from .errors import InvalidArgument
 from .redact import without_secrets
 
 VARIABLE: Final = "HOLDFAST_PROCESS"
+HEADER: Final = "Holdfast-Process"
+"""The HTTP header, and in lower case the gRPC metadata key, with which a caller describes its process."""
+_FIELD: Final = "(host=[^,]*|pid=[0-9]{0,9}|program=[^,]*)"
+LIST_PATTERN: Final = f"^({_FIELD}(, ?{_FIELD})*)?$"
+"""The syntax of the header and of the variable. A field with an empty value is withheld."""
 TEXT_BYTES_MAX: Final = 64
 """The size at which a host name or a program name is cut off."""
 PID_MAX: Final = 2**32 - 1
@@ -77,16 +84,21 @@ def local_process(given: ProcessInfo | bool | None = None) -> ProcessInfo:
     if given is not None and given is not False:
         raise InvalidArgument(f"process must be a holdfast.ProcessInfo, False or None, got {type(given).__name__}")
     setting = os.environ.get(VARIABLE, "").strip()
-    if given is False or setting.lower() == "none":
+    if given is False or setting == "none":
         return ProcessInfo()
-    fields = {"host": socket.gethostname(), "pid": str(os.getpid()), "program": _program()}
-    for item in setting.split(",") if setting else ():
-        field, has_value, value = (part.strip() for part in item.partition("="))
-        if field not in fields or not has_value or (field == "pid" and _pid_of(value or "0") is None):
-            raise InvalidArgument(
-                f"{VARIABLE} must be 'none' or a list such as 'host=web-1,pid=,program=billing', got {_clean(item)!r}"
-            )
-        fields[field] = value
+    return parse_process(setting, VARIABLE, ProcessInfo(socket.gethostname(), os.getpid(), _program()))
+
+
+def parse_process(text: str, source: str, base: ProcessInfo | None = None) -> ProcessInfo:
+    """Return ``base`` with the fields that ``text`` lists. ``source`` names the header or variable, for the error."""
+    if not re.fullmatch(LIST_PATTERN, text):
+        raise InvalidArgument(
+            f"{source} must be a list such as 'host=web-1,pid=7,program=billing', got {_clean(text)!r}"
+        )
+    fields = asdict(base or ProcessInfo())
+    for item in text.split(",") if text else ():
+        field, _, value = item.partition("=")
+        fields[field.strip()] = value.strip()
     return ProcessInfo(fields["host"], int(fields["pid"] or 0), fields["program"])
 
 

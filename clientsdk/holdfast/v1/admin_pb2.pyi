@@ -262,24 +262,28 @@ class RevokeKeyResponse(_message.Message):
     def __init__(self) -> None: ...
 
 class ListTenantLocksRequest(_message.Message):
-    __slots__ = ("tenant", "prefix", "page_size", "page_token")
+    __slots__ = ("tenant", "prefix", "page_size", "page_token", "order_by")
     TENANT_FIELD_NUMBER: _ClassVar[int]
     PREFIX_FIELD_NUMBER: _ClassVar[int]
     PAGE_SIZE_FIELD_NUMBER: _ClassVar[int]
     PAGE_TOKEN_FIELD_NUMBER: _ClassVar[int]
+    ORDER_BY_FIELD_NUMBER: _ClassVar[int]
     tenant: str
     prefix: str
     page_size: int
     page_token: str
-    def __init__(self, tenant: _Optional[str] = ..., prefix: _Optional[str] = ..., page_size: _Optional[int] = ..., page_token: _Optional[str] = ...) -> None: ...
+    order_by: str
+    def __init__(self, tenant: _Optional[str] = ..., prefix: _Optional[str] = ..., page_size: _Optional[int] = ..., page_token: _Optional[str] = ..., order_by: _Optional[str] = ...) -> None: ...
 
 class ListTenantLocksResponse(_message.Message):
-    __slots__ = ("locks", "next_page_token")
+    __slots__ = ("locks", "next_page_token", "incomplete_groups")
     LOCKS_FIELD_NUMBER: _ClassVar[int]
     NEXT_PAGE_TOKEN_FIELD_NUMBER: _ClassVar[int]
+    INCOMPLETE_GROUPS_FIELD_NUMBER: _ClassVar[int]
     locks: _containers.RepeatedCompositeFieldContainer[_types_pb2.Lock]
     next_page_token: str
-    def __init__(self, locks: _Optional[_Iterable[_Union[_types_pb2.Lock, _Mapping]]] = ..., next_page_token: _Optional[str] = ...) -> None: ...
+    incomplete_groups: _containers.RepeatedScalarFieldContainer[int]
+    def __init__(self, locks: _Optional[_Iterable[_Union[_types_pb2.Lock, _Mapping]]] = ..., next_page_token: _Optional[str] = ..., incomplete_groups: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class GetTenantLockRequest(_message.Message):
     __slots__ = ("tenant", "name")
@@ -316,25 +320,29 @@ class BreakTenantLockResponse(_message.Message):
     def __init__(self) -> None: ...
 
 class ListTenantSessionsRequest(_message.Message):
-    __slots__ = ("tenant", "page_size", "page_token")
+    __slots__ = ("tenant", "page_size", "page_token", "order_by")
     TENANT_FIELD_NUMBER: _ClassVar[int]
     PAGE_SIZE_FIELD_NUMBER: _ClassVar[int]
     PAGE_TOKEN_FIELD_NUMBER: _ClassVar[int]
+    ORDER_BY_FIELD_NUMBER: _ClassVar[int]
     tenant: str
     page_size: int
     page_token: str
-    def __init__(self, tenant: _Optional[str] = ..., page_size: _Optional[int] = ..., page_token: _Optional[str] = ...) -> None: ...
+    order_by: str
+    def __init__(self, tenant: _Optional[str] = ..., page_size: _Optional[int] = ..., page_token: _Optional[str] = ..., order_by: _Optional[str] = ...) -> None: ...
 
 class ListTenantSessionsResponse(_message.Message):
-    __slots__ = ("parts", "next_page_token")
+    __slots__ = ("parts", "next_page_token", "incomplete_groups")
     PARTS_FIELD_NUMBER: _ClassVar[int]
     NEXT_PAGE_TOKEN_FIELD_NUMBER: _ClassVar[int]
+    INCOMPLETE_GROUPS_FIELD_NUMBER: _ClassVar[int]
     parts: _containers.RepeatedCompositeFieldContainer[TenantSessionPart]
     next_page_token: str
-    def __init__(self, parts: _Optional[_Iterable[_Union[TenantSessionPart, _Mapping]]] = ..., next_page_token: _Optional[str] = ...) -> None: ...
+    incomplete_groups: _containers.RepeatedScalarFieldContainer[int]
+    def __init__(self, parts: _Optional[_Iterable[_Union[TenantSessionPart, _Mapping]]] = ..., next_page_token: _Optional[str] = ..., incomplete_groups: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class TenantSessionPart(_message.Message):
-    __slots__ = ("session_id", "group", "ttl", "remaining", "held", "waiting", "metadata")
+    __slots__ = ("session_id", "group", "ttl", "remaining", "held", "waiting", "metadata", "process")
     SESSION_ID_FIELD_NUMBER: _ClassVar[int]
     GROUP_FIELD_NUMBER: _ClassVar[int]
     TTL_FIELD_NUMBER: _ClassVar[int]
@@ -342,6 +350,7 @@ class TenantSessionPart(_message.Message):
     HELD_FIELD_NUMBER: _ClassVar[int]
     WAITING_FIELD_NUMBER: _ClassVar[int]
     METADATA_FIELD_NUMBER: _ClassVar[int]
+    PROCESS_FIELD_NUMBER: _ClassVar[int]
     session_id: str
     group: int
     ttl: _duration_pb2.Duration
@@ -349,7 +358,8 @@ class TenantSessionPart(_message.Message):
     held: int
     waiting: int
     metadata: str
-    def __init__(self, session_id: _Optional[str] = ..., group: _Optional[int] = ..., ttl: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., remaining: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., held: _Optional[int] = ..., waiting: _Optional[int] = ..., metadata: _Optional[str] = ...) -> None: ...
+    process: _types_pb2.Process
+    def __init__(self, session_id: _Optional[str] = ..., group: _Optional[int] = ..., ttl: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., remaining: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., held: _Optional[int] = ..., waiting: _Optional[int] = ..., metadata: _Optional[str] = ..., process: _Optional[_Union[_types_pb2.Process, _Mapping]] = ...) -> None: ...
 
 class EndTenantSessionRequest(_message.Message):
     __slots__ = ("tenant", "session_id", "reason", "request_id")
@@ -580,7 +590,7 @@ class Waiter(_message.Message):
     def __init__(self, mode: _Optional[_Union[_types_pb2.LockMode, str]] = ..., permits: _Optional[int] = ..., session_id: _Optional[str] = ..., metadata: _Optional[bytes] = ..., waited: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., tree: _Optional[bool] = ..., caller: _Optional[_Union[_types_pb2.Caller, _Mapping]] = ...) -> None: ...
 
 class PastHold(_message.Message):
-    __slots__ = ("token", "mode", "waited", "held_for", "ended_ago", "reason", "text", "delegated", "caller")
+    __slots__ = ("token", "mode", "waited", "held_for", "ended_ago", "reason", "text", "delegated", "caller", "metadata")
     TOKEN_FIELD_NUMBER: _ClassVar[int]
     MODE_FIELD_NUMBER: _ClassVar[int]
     WAITED_FIELD_NUMBER: _ClassVar[int]
@@ -590,6 +600,7 @@ class PastHold(_message.Message):
     TEXT_FIELD_NUMBER: _ClassVar[int]
     DELEGATED_FIELD_NUMBER: _ClassVar[int]
     CALLER_FIELD_NUMBER: _ClassVar[int]
+    METADATA_FIELD_NUMBER: _ClassVar[int]
     token: int
     mode: _types_pb2.LockMode
     waited: _duration_pb2.Duration
@@ -599,7 +610,8 @@ class PastHold(_message.Message):
     text: str
     delegated: bool
     caller: _types_pb2.Caller
-    def __init__(self, token: _Optional[int] = ..., mode: _Optional[_Union[_types_pb2.LockMode, str]] = ..., waited: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., held_for: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., ended_ago: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., reason: _Optional[_Union[_types_pb2.EndReason, str]] = ..., text: _Optional[str] = ..., delegated: _Optional[bool] = ..., caller: _Optional[_Union[_types_pb2.Caller, _Mapping]] = ...) -> None: ...
+    metadata: bytes
+    def __init__(self, token: _Optional[int] = ..., mode: _Optional[_Union[_types_pb2.LockMode, str]] = ..., waited: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., held_for: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., ended_ago: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., reason: _Optional[_Union[_types_pb2.EndReason, str]] = ..., text: _Optional[str] = ..., delegated: _Optional[bool] = ..., caller: _Optional[_Union[_types_pb2.Caller, _Mapping]] = ..., metadata: _Optional[bytes] = ...) -> None: ...
 
 class ListContendedLocksRequest(_message.Message):
     __slots__ = ("tenant", "prefix", "limit")

@@ -119,7 +119,7 @@ class ListSessionsResponse(_message.Message):
     def __init__(self, parts: _Optional[_Iterable[_Union[SessionPart, _Mapping]]] = ..., next_page_token: _Optional[str] = ...) -> None: ...
 
 class SessionPart(_message.Message):
-    __slots__ = ("id", "group", "ttl", "remaining", "held", "waiting", "metadata")
+    __slots__ = ("id", "group", "ttl", "remaining", "held", "waiting", "metadata", "process")
     ID_FIELD_NUMBER: _ClassVar[int]
     GROUP_FIELD_NUMBER: _ClassVar[int]
     TTL_FIELD_NUMBER: _ClassVar[int]
@@ -127,6 +127,7 @@ class SessionPart(_message.Message):
     HELD_FIELD_NUMBER: _ClassVar[int]
     WAITING_FIELD_NUMBER: _ClassVar[int]
     METADATA_FIELD_NUMBER: _ClassVar[int]
+    PROCESS_FIELD_NUMBER: _ClassVar[int]
     id: str
     group: int
     ttl: _duration_pb2.Duration
@@ -134,4 +135,5 @@ class SessionPart(_message.Message):
     held: int
     waiting: int
     metadata: bytes
-    def __init__(self, id: _Optional[str] = ..., group: _Optional[int] = ..., ttl: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., remaining: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., held: _Optional[int] = ..., waiting: _Optional[int] = ..., metadata: _Optional[bytes] = ...) -> None: ...
+    process: _types_pb2.Process
+    def __init__(self, id: _Optional[str] = ..., group: _Optional[int] = ..., ttl: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., remaining: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., held: _Optional[int] = ..., waiting: _Optional[int] = ..., metadata: _Optional[bytes] = ..., process: _Optional[_Union[_types_pb2.Process, _Mapping]] = ...) -> None: ...

@@ -141,16 +141,28 @@ class Lock(_message.Message):
     def __init__(self, name: _Optional[str] = ..., capacity: _Optional[int] = ..., waiters: _Optional[int] = ..., holders: _Optional[_Iterable[_Union[Holder, _Mapping]]] = ..., holder_count: _Optional[int] = ..., closed_for: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., marks: _Optional[_Iterable[_Union[Mark, _Mapping]]] = ...) -> None: ...
 
 class Caller(_message.Message):
-    __slots__ = ("key", "address", "key_name", "client")
+    __slots__ = ("key", "address", "key_name", "client", "process")
     KEY_FIELD_NUMBER: _ClassVar[int]
     ADDRESS_FIELD_NUMBER: _ClassVar[int]
     KEY_NAME_FIELD_NUMBER: _ClassVar[int]
     CLIENT_FIELD_NUMBER: _ClassVar[int]
+    PROCESS_FIELD_NUMBER: _ClassVar[int]
     key: str
     address: str
     key_name: str
     client: int
-    def __init__(self, key: _Optional[str] = ..., address: _Optional[str] = ..., key_name: _Optional[str] = ..., client: _Optional[int] = ...) -> None: ...
+    process: Process
+    def __init__(self, key: _Optional[str] = ..., address: _Optional[str] = ..., key_name: _Optional[str] = ..., client: _Optional[int] = ..., process: _Optional[_Union[Process, _Mapping]] = ...) -> None: ...
+
+class Process(_message.Message):
+    __slots__ = ("host", "pid", "program")
+    HOST_FIELD_NUMBER: _ClassVar[int]
+    PID_FIELD_NUMBER: _ClassVar[int]
+    PROGRAM_FIELD_NUMBER: _ClassVar[int]
+    host: str
+    pid: int
+    program: str
+    def __init__(self, host: _Optional[str] = ..., pid: _Optional[int] = ..., program: _Optional[str] = ...) -> None: ...
 
 class Mark(_message.Message):
     __slots__ = ("kind", "value", "remaining")

@@ -107,7 +107,9 @@ class AdminService:
     async def list_locks(self, caller: Caller, message: pb.ListTenantLocksRequest) -> pb.ListTenantLocksResponse:
         page = await self._ask(caller, translation.list_locks(message))
         locks = [translation.lock_of(lock) for lock in page.locks]
-        return pb.ListTenantLocksResponse(locks=locks, next_page_token=page.cursor)
+        return pb.ListTenantLocksResponse(
+            locks=locks, next_page_token=page.cursor, incomplete_groups=page.incomplete_groups
+        )
 
     async def get_lock(self, caller: Caller, message: pb.GetTenantLockRequest) -> pb.GetTenantLockResponse:
         found = await self._ask(caller, asked.ShowLock(message.name, message.tenant))
@@ -136,7 +138,9 @@ class AdminService:
     ) -> pb.ListTenantSessionsResponse:
         page = await self._ask(caller, translation.list_sessions(message))
         parts = [translation.part_of(part) for part in page.sessions]
-        return pb.ListTenantSessionsResponse(parts=parts, next_page_token=page.cursor)
+        return pb.ListTenantSessionsResponse(
+            parts=parts, next_page_token=page.cursor, incomplete_groups=page.incomplete_groups
+        )
 
     async def end_session(self, caller: Caller, message: pb.EndTenantSessionRequest) -> pb.EndTenantSessionResponse:
         end = asked.EndSession(message.session_id, message.tenant, message.reason)

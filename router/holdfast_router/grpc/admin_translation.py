@@ -16,7 +16,7 @@ from holdfast.v1 import admin_pb2 as pb
 from holdfast.v1 import types_pb2 as tpb
 
 from .statuses import duration_of
-from .translation import MODES_BACK, REASONS, checked, milliseconds
+from .translation import MODES_BACK, REASONS, checked, milliseconds, process_of
 
 _ROLES: Final = {
     pb.KEY_ROLE_UNSPECIFIED: KeyRole.LOCKS,
@@ -84,6 +84,7 @@ def list_locks(message: pb.ListTenantLocksRequest) -> asked.ListLocks:
         prefix=message.prefix,
         cursor=message.page_token,
         limit=message.page_size or None,
+        order=message.order_by,
     )
 
 
@@ -100,7 +101,9 @@ def break_lock(message: pb.BreakTenantLockRequest) -> asked.BreakLock:
 
 def list_sessions(message: pb.ListTenantSessionsRequest) -> asked.ListSessions:
     limit = message.page_size or None
-    return checked(asked.ListSessions, tenant=message.tenant, cursor=message.page_token, limit=limit)
+    return checked(
+        asked.ListSessions, tenant=message.tenant, cursor=message.page_token, limit=limit, order=message.order_by
+    )
 
 
 def list_audit(message: pb.ListAuditRecordsRequest) -> asked.ListAudit:
@@ -191,7 +194,13 @@ def _holder_of(detail: asked.HolderDetail) -> tpb.Holder:
 
 
 def _caller_of(detail: asked.HolderDetail | asked.WaiterDetail | asked.PastHoldDetail) -> tpb.Caller:
-    return tpb.Caller(key=detail.key, address=detail.address, key_name=detail.key_name, client=detail.client)
+    return tpb.Caller(
+        key=detail.key,
+        address=detail.address,
+        key_name=detail.key_name,
+        client=detail.client,
+        process=process_of(detail.process),
+    )
 
 
 def history_of(history: asked.LockHistory) -> pb.GetLockHistoryResponse:
@@ -213,6 +222,7 @@ def _waiter_of(detail: asked.WaiterDetail) -> pb.Waiter:
 
 def _past_of(detail: asked.PastHoldDetail) -> pb.PastHold:
     return pb.PastHold(
+        metadata=metadata_bytes(detail.metadata, detail.metadata_base64),
         token=detail.token,
         mode=MODES_BACK.get(detail.mode),
         waited=duration_of(detail.waited_ms),
@@ -280,6 +290,7 @@ def part_of(detail: asked.SessionDetail) -> pb.TenantSessionPart:
         held=detail.held,
         waiting=detail.waiting,
         metadata=metadata_bytes(detail.metadata, detail.metadata_base64).decode(errors="replace"),
+        process=process_of(detail.process),
     )
 
 

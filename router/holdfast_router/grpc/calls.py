@@ -243,9 +243,13 @@ class Calls:
     # Authentication.
 
     def _caller(self, context: Context) -> Caller:
-        """Authenticate the call. Raises :class:`Unauthenticated` or :class:`Forbidden`."""
+        """Authenticate the call. Raises ``Unauthenticated``, ``Forbidden`` or ``InvalidArgument``."""
         peer = context.peer()
-        return replace(self._operations.caller(_key_of(context), address_of(peer)), connection=peer)
+        caller = replace(self._operations.caller(_key_of(context), address_of(peer)), connection=peer)
+        for name, value in context.invocation_metadata() or ():
+            if name == "holdfast-process":
+                return caller.described(str(value))
+        return caller
 
     async def _message_of_refused(self, context: Context) -> Any:
         """Wait briefly for the first message of a rejected call, and return it or None.

@@ -12,6 +12,7 @@ from google.protobuf.duration_pb2 import Duration
 from holdfast.errors import InvalidArgument
 from holdfast.protocol.frames import Reason
 from holdfast.protocol.metadata import metadata_bytes
+from holdfast.protocol.process_info import ProcessInfo
 from holdfast.v1 import locks_pb2 as pb
 from holdfast.v1 import sessions_pb2 as spb
 from holdfast.v1 import types_pb2 as tpb
@@ -211,6 +212,10 @@ def lock_of(state: op.LockState) -> tpb.Lock:
     )
 
 
+def process_of(info: ProcessInfo | None) -> tpb.Process | None:
+    return None if info is None else tpb.Process(host=info.host, pid=info.pid, program=info.program)
+
+
 def _holder_of(holder: op.Holder) -> tpb.Holder:
     return tpb.Holder(
         token=holder.token,
@@ -225,7 +230,7 @@ def _holder_of(holder: op.Holder) -> tpb.Holder:
         count=holder.count,
         delegated=holder.delegated,
         tree=holder.tree,
-        caller=tpb.Caller(key=holder.key, address=holder.address),
+        caller=tpb.Caller(key=holder.key, address=holder.address, process=process_of(holder.process)),
     )
 
 
@@ -247,4 +252,5 @@ def part_of(state: op.SessionState) -> spb.SessionPart:
         held=state.held,
         waiting=state.waiting,
         metadata=metadata_bytes(state.metadata, state.metadata_base64),
+        process=process_of(state.process),
     )

@@ -137,6 +137,7 @@ class Application:
                 allow_headers=[
                     "Authorization",
                     "Content-Type",
+                    "Holdfast-Process",
                     "Idempotency-Key",
                     "If-None-Match",
                     "X-Request-Id",
@@ -341,6 +342,8 @@ class Application:
                 with self._arriving.counted(caller.tenant, request):
                     asked = await read_request(endpoint, request)
                 caller = caller.heard()
+            if request.has(b"holdfast-process"):
+                caller = caller.described(request.field(b"holdfast-process").encode("latin-1").decode(errors="replace"))
             is_resumable = isinstance(asked, HoldLock) and asked.resumable
             if (endpoint.replays or is_resumable) and request.has(b"idempotency-key"):
                 number = request_id(caller.principal, request.field(b"idempotency-key"))

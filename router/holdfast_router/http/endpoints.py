@@ -155,12 +155,13 @@ LOCK_STATE: Final[dict[str, object]] = {
             "token": 42, "mode": "exclusive", "permits": 1, "session_id": "", "metadata": "host-1",
             "metadata_base64": "", "held_ms": 1200, "remaining_ms": 28800, "why": "queued", "leaving": "", "count": 1,
             "delegated": False, "tree": False, "key": "abcdefghijkl", "address": "10.0.0.7",
+            "process": {"host": "web-1", "pid": 4711, "program": "billing"},
         }
     ],
 }  # fmt: skip
 _SESSION_STATE: Final[dict[str, object]] = {
     "id": "0123456789abcdef0123456789abcdef", "group": 1, "ttl_ms": 30000, "remaining_ms": 28800, "held": 1,
-    "waiting": 0, "metadata": "host-1", "metadata_base64": "",
+    "waiting": 0, "metadata": "host-1", "metadata_base64": "", "process": None,
 }  # fmt: skip
 _ACQUIRE_ERRORS: Final[tuple[Error, ...]] = (
     errors.LockTimeout,

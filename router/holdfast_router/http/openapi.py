@@ -10,6 +10,7 @@ import msgspec
 
 from holdfast.errors import HoldfastError
 from holdfast.protocol.administration import AdminRequest, AdminResult
+from holdfast.protocol.process_info import HEADER, LIST_PATTERN
 
 from ..operations.error_statuses import PROBLEMS, problem_of_kind
 from ..operations.recipe_requests import Observe, Observed
@@ -171,6 +172,8 @@ def _operation(endpoint: Endpoint, types: _Types) -> dict[str, Any]:
         found["parameters"].append(_IDEMPOTENCY)
     if endpoint.id == "hold":
         found["parameters"].append(_IDEMPOTENCY | {"description": "With `resumable`, a retry gets the same grant."})
+    if endpoint.waits or endpoint.id in ("createSession", "batch"):
+        found["parameters"].append(_PROCESS)
     if endpoint.id == "getLock":
         found["parameters"].append(_IF_NONE_MATCH)
         found["responses"]["304"] = {"description": "Nothing has changed except elapsed and remaining times"}
@@ -205,6 +208,11 @@ _IDEMPOTENCY = {
     "name": "Idempotency-Key", "in": "header", "required": False,
     "description": "Send the same key with every retry. The request runs once, and retries get the first response.",
     "schema": {"type": "string", "minLength": 1, "maxLength": KEY_CHARS_MAX, "pattern": f"^({KEY_PATTERN})$"},
+}  # fmt: skip
+_PROCESS = {
+    "name": HEADER, "in": "header", "required": False,
+    "description": "The host, process id and program that others see for the locks and sessions of this request.",
+    "schema": {"type": "string", "pattern": LIST_PATTERN, "examples": ["host=web-1,pid=4711,program=billing"]},
 }  # fmt: skip
 _IF_NONE_MATCH = {
     "name": "If-None-Match", "in": "header", "required": False, "description": "The `ETag` of an earlier response.",

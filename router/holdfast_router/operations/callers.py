@@ -12,6 +12,7 @@ from msgspec.structs import replace
 
 from holdfast._util.clock import boottime_ms
 from holdfast.core.lease import DRIFT
+from holdfast.protocol.process_info import HEADER, parse_process
 from holdfast.protocol.tenants import Principal
 
 
@@ -29,6 +30,8 @@ class Caller(Struct, frozen=True):
     list."""
     connection: str = ""
     """The peer's address and port, if the caller's connection has a limited number of streams."""
+    process: bytes = b""
+    """The packed description that the caller has sent of its process."""
 
     @property
     def tenant(self) -> int:
@@ -36,6 +39,10 @@ class Caller(Struct, frozen=True):
 
     def elapsed_ms(self) -> float:
         return boottime_ms() - self.arrived_ms
+
+    def described(self, header: str) -> Caller:
+        """Return a copy with the process that this value of the ``Holdfast-Process`` header describes."""
+        return replace(self, process=parse_process(header, HEADER).pack())
 
     def heard(self) -> Caller:
         """Return a copy whose arrival time is now. Streams call this for each message that they receive."""

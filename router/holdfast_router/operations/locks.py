@@ -19,7 +19,17 @@ from holdfast.core.lease import GroupClient
 from holdfast.core.lock import Hold, Listener
 from holdfast.core.refusals import refusal
 from holdfast.errors import HoldfastError, InvalidArgument, LockLost, NotHeld, SessionLost, Unavailable, after_a_change
-from holdfast.protocol.frames import BY_HOLDER, FOR_OTHER, Kind, LockPage, LockView, Options, Reason, Status
+from holdfast.protocol.frames import (
+    BY_HOLDER,
+    FOR_OTHER,
+    PROCESS_MARK,
+    Kind,
+    LockPage,
+    LockView,
+    Options,
+    Reason,
+    Status,
+)
 from holdfast.protocol.levels import COORDINATING, HARDENED, is_lifted
 from holdfast.protocol.limits import TTL_MS_MAX
 from holdfast.protocol.lockid import LockID, parse_lock_id
@@ -274,6 +284,8 @@ def attributed(options: Options, caller: Caller, group: GroupClient) -> Options:
     """Add the caller's identity to the options of an acquire, if the group can store it."""
     if group.level >= COORDINATING:
         options.change = attribution(caller.principal, caller.address).encode()
+        if caller.process and group.level >= HARDENED:
+            options.change += PROCESS_MARK.encode() + caller.process
     return options
 
 

@@ -24,6 +24,7 @@ from holdfast.protocol.limits import (
     TTL_MS_MIN,
 )
 from holdfast.protocol.metadata import metadata_fields
+from holdfast.protocol.process_info import ProcessInfo, unpack_process
 
 LONG_POLL_MS_MAX = 300_000
 """The longest time that one request may wait for a lock. A client that wants to wait longer sends another request."""
@@ -263,6 +264,9 @@ class Holder(Told, frozen=True, kw_only=True):
     ] = False
     key: Annotated[str, Meta(description="The id of the API key that acquired the lock, or empty if unknown.")] = ""
     address: Annotated[str, Meta(description="The holder's network address, or empty if unknown.")] = ""
+    process: Annotated[
+        ProcessInfo | None, Meta(description="The holder's host, process id and program, or null if it has sent none.")
+    ] = None
 
 
 class Mark(Told, frozen=True, kw_only=True):
@@ -392,6 +396,9 @@ class SessionState(Told, frozen=True, kw_only=True):
     waiting: int
     metadata: str
     metadata_base64: str
+    process: Annotated[
+        ProcessInfo | None, Meta(description="The owner's host, process id and program, or null if it has sent none.")
+    ] = None
 
 
 class SessionList(Told, frozen=True, kw_only=True):
@@ -496,6 +503,7 @@ def _holder(view: HolderView) -> Holder:
         tree=view.tree,
         key=key,
         address=address,
+        process=unpack_process(view.process),
     )
 
 
@@ -510,4 +518,5 @@ def session_state(view: SessionView, group: int) -> SessionState:
         waiting=view.waiting,
         metadata=metadata,
         metadata_base64=encoded,
+        process=unpack_process(view.process),
     )

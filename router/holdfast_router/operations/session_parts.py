@@ -25,7 +25,7 @@ from holdfast.core.client import ClientCore
 from holdfast.core.lease import GroupClient, reason_of
 from holdfast.core.refusals import refusal
 from holdfast.errors import HoldfastError, SessionLost, Unavailable, after_a_change
-from holdfast.protocol.frames import Kind, Options, Reason, Status
+from holdfast.protocol.frames import PROCESS_MARK, Kind, Options, Reason, Status
 from holdfast.protocol.session_notes import AS_PART, OWN, Note, PartView, later_note, pack_notes, unpack_notes
 
 from .local_link import Answer, Leaders, ask
@@ -190,8 +190,10 @@ class Parts:
         options = Options(session=self.key.reference, metadata=_notes_for(group, notes))
         return await ask(self.core, Kind.KEEPALIVE, "", change, options, group=group, ttl_ms=self.key.ttl_ms)
 
-    async def open(self, group: GroupClient, metadata: bytes, ttl_ms: int) -> Answer:
-        options = Options(session=self.key.session, metadata=metadata)
+    async def open(self, group: GroupClient, metadata: bytes, process: bytes, ttl_ms: int) -> Answer:
+        options = Options(
+            session=self.key.session, metadata=metadata, change=process and PROCESS_MARK.encode() + process
+        )
         return await ask(self.core, Kind.OPEN, options=options, group=group, ttl_ms=ttl_ms)
 
     async def seal(self, group: GroupClient, part: PartView, notes: Mapping[int, Note]) -> Answer:
@@ -275,8 +277,8 @@ class Parts:
         survey = await self._survey_for_opening(group.number)
         if group.number in survey.parts:
             return
-        metadata = next(iter(survey.parts.values())).metadata
-        opened = await self.open(group, metadata, min(self.key.ttl_ms, OPENING_MS))
+        other = next(iter(survey.parts.values()))
+        opened = await self.open(group, other.metadata, other.process.encode(), min(self.key.ttl_ms, OPENING_MS))
         if opened.status not in (Status.OK, Status.INVALID):
             raise why_over(opened)
         read = await self.read_any(group)

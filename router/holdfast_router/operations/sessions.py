@@ -78,10 +78,10 @@ class SessionOperations:
             # Check the quota here: the short initial TTL always passes it, and keepalives are shortened silently.
             if asked.ttl_ms > (longest_ms := self._longest_ttl_ms(caller.tenant)):
                 raise refusal(Status.QUOTA_TTL, longest_ms, "", None)
-            until_ms = await _open(parts, metadata, is_shared=True)
+            until_ms = await _open(parts, metadata, caller.process, is_shared=True)
         else:
             try:
-                until_ms = await _open(parts, metadata, is_shared=False)
+                until_ms = await _open(parts, metadata, caller.process, is_shared=False)
             except BaseException:
                 _take_back(core, number)
                 raise
@@ -208,7 +208,7 @@ def _take_back(core: ClientCore, number: bytes) -> None:
         group.writes.call(NOBODY, int(Kind.END), options=Options(session=number, now=True))
 
 
-async def _open(parts: Parts, metadata: bytes, *, is_shared: bool) -> float:
+async def _open(parts: Parts, metadata: bytes, process: bytes, *, is_shared: bool) -> float:
     """Open a session, complete ``parts.key``, and return the lease deadline.
 
     ``is_shared`` means that all attempts of the request open the same session. A failure is then not rolled back,
@@ -217,11 +217,13 @@ async def _open(parts: Parts, metadata: bytes, *, is_shared: bool) -> float:
     """
     core = parts.core
     ttl_ms = min(parts.key.ttl_ms, OPENING_MS) if is_shared else parts.key.ttl_ms
-    opened = await parts.each(lambda group: parts.open(group, metadata, ttl_ms))
+    opened = await parts.each(lambda group: parts.open(group, metadata, process, ttl_ms))
     can_seal = all(core.group(number).level >= HARDENED for number in opened.answers)
     with opened.as_change():
         if opened.answers and len(opened.silent) > (1 if can_seal else 0):
-            again = await parts.each(lambda group: parts.open(group, metadata, ttl_ms), opened.silent, insist=True)
+            again = await parts.each(
+                lambda group: parts.open(group, metadata, process, ttl_ms), opened.silent, insist=True
+            )
             opened.answers |= again.answers
             opened.silent = again.silent
             can_seal = all(core.group(number).level >= HARDENED for number in opened.answers)

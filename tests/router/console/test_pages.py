@@ -188,8 +188,8 @@ def test_lock_page_shows_holders_waiters_and_marks(served: Served, browser: Brow
         assert (row["Waiting"], row["Waits"], row["Holder"]) == ("2", "2", "host-1<b>editor</b> at 127.0.0.1")
         browser.open(page)
         (row,) = browser.rows("Holders")
-        assert (row["Key and address"], row["Mode"]) == ("<b>editor</b> at 127.0.0.1", "exclusive, tree")
-        assert [row["Key and address"] for row in browser.rows("Queue")] == ["first at 127.0.0.1"] * 2
+        assert (row["Process, key and address"], row["Mode"]) == ("<b>editor</b> at 127.0.0.1", "exclusive, tree")
+        assert [row["Process, key and address"] for row in browser.rows("Queue")] == ["first at 127.0.0.1"] * 2
         assert [(row["Mark"], row["Value"]) for row in browser.rows("Marks")] == [("gate", "42")]
         assert browser.texts("main button") == []
 
