@@ -21,11 +21,12 @@ ERRORS = {
     "AlreadyHeld", "BadMessage", "CapacityMismatch", "ClientClosed", "Conflict", "Forbidden", "HoldfastError",
     "InvalidArgument", "InvalidLockID", "InvalidName", "LockLost", "LockTimeout", "NotFound", "NotHeld",
     "OutcomeUnknown", "Overloaded", "QuotaExceeded", "Rejected", "SessionLost", "Throttled", "TooLarge",
-    "Unauthenticated", "Unavailable", "VersionMismatch", "NotDue",
+    "Unauthenticated", "Unavailable", "VersionMismatch", "NotDue", "Deadlock",
 }  # fmt: skip
 REST = {
     "Client", "HolderInfo", "Lock", "LockInfo", "Reason", "Semaphore", "Session", "SessionInfo", "SessionLoss",
     "Signal", "__version__", "connect", "Leader", "MarkInfo", "Connecting", "Watching", "Observing",
+    "ProcessInfo",
 }  # fmt: skip
 RECIPES = {"Claim", "Election", "Leadership", "LockSet", "Once"}
 
