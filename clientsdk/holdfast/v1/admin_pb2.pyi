@@ -643,6 +643,50 @@ class ContendedLock(_message.Message):
     busy: int
     def __init__(self, lock: _Optional[_Union[_types_pb2.Lock, _Mapping]] = ..., waits: _Optional[int] = ..., waited: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., busy: _Optional[int] = ...) -> None: ...
 
+class ListDeadlocksRequest(_message.Message):
+    __slots__ = ("tenant",)
+    TENANT_FIELD_NUMBER: _ClassVar[int]
+    tenant: str
+    def __init__(self, tenant: _Optional[str] = ...) -> None: ...
+
+class ListDeadlocksResponse(_message.Message):
+    __slots__ = ("deadlocks",)
+    DEADLOCKS_FIELD_NUMBER: _ClassVar[int]
+    deadlocks: _containers.RepeatedCompositeFieldContainer[Deadlock]
+    def __init__(self, deadlocks: _Optional[_Iterable[_Union[Deadlock, _Mapping]]] = ...) -> None: ...
+
+class Deadlock(_message.Message):
+    __slots__ = ("id", "detect_time", "ended", "waiters", "omitted")
+    ID_FIELD_NUMBER: _ClassVar[int]
+    DETECT_TIME_FIELD_NUMBER: _ClassVar[int]
+    ENDED_FIELD_NUMBER: _ClassVar[int]
+    WAITERS_FIELD_NUMBER: _ClassVar[int]
+    OMITTED_FIELD_NUMBER: _ClassVar[int]
+    id: str
+    detect_time: _timestamp_pb2.Timestamp
+    ended: bool
+    waiters: _containers.RepeatedCompositeFieldContainer[DeadlockWaiter]
+    omitted: int
+    def __init__(self, id: _Optional[str] = ..., detect_time: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., ended: _Optional[bool] = ..., waiters: _Optional[_Iterable[_Union[DeadlockWaiter, _Mapping]]] = ..., omitted: _Optional[int] = ...) -> None: ...
+
+class DeadlockWaiter(_message.Message):
+    __slots__ = ("waits_for", "holds", "process", "task", "address", "waited", "failed")
+    WAITS_FOR_FIELD_NUMBER: _ClassVar[int]
+    HOLDS_FIELD_NUMBER: _ClassVar[int]
+    PROCESS_FIELD_NUMBER: _ClassVar[int]
+    TASK_FIELD_NUMBER: _ClassVar[int]
+    ADDRESS_FIELD_NUMBER: _ClassVar[int]
+    WAITED_FIELD_NUMBER: _ClassVar[int]
+    FAILED_FIELD_NUMBER: _ClassVar[int]
+    waits_for: str
+    holds: _containers.RepeatedScalarFieldContainer[str]
+    process: _types_pb2.Process
+    task: str
+    address: str
+    waited: _duration_pb2.Duration
+    failed: bool
+    def __init__(self, waits_for: _Optional[str] = ..., holds: _Optional[_Iterable[str]] = ..., process: _Optional[_Union[_types_pb2.Process, _Mapping]] = ..., task: _Optional[str] = ..., address: _Optional[str] = ..., waited: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., failed: _Optional[bool] = ...) -> None: ...
+
 class UnmarkLockRequest(_message.Message):
     __slots__ = ("tenant", "name", "reason", "request_id")
     TENANT_FIELD_NUMBER: _ClassVar[int]

@@ -142,6 +142,11 @@ class AdminServiceStub:
                 request_serializer=holdfast_dot_v1_dot_admin__pb2.ListContendedLocksRequest.SerializeToString,
                 response_deserializer=holdfast_dot_v1_dot_admin__pb2.ListContendedLocksResponse.FromString,
                 _registered_method=True)
+        self.ListDeadlocks = channel.unary_unary(
+                '/holdfast.v1.AdminService/ListDeadlocks',
+                request_serializer=holdfast_dot_v1_dot_admin__pb2.ListDeadlocksRequest.SerializeToString,
+                response_deserializer=holdfast_dot_v1_dot_admin__pb2.ListDeadlocksResponse.FromString,
+                _registered_method=True)
         self.UnmarkLock = channel.unary_unary(
                 '/holdfast.v1.AdminService/UnmarkLock',
                 request_serializer=holdfast_dot_v1_dot_admin__pb2.UnmarkLockRequest.SerializeToString,
@@ -311,6 +316,13 @@ class AdminServiceServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def ListDeadlocks(self, request, context):
+        """Lists the current deadlocks and those of the last hour.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def UnmarkLock(self, request, context):
         """Removes the marks of a lock and writes an audit record. Fails with NOT_FOUND if the lock has no marks.
         """
@@ -425,6 +437,11 @@ def add_AdminServiceServicer_to_server(servicer, server):
                     servicer.ListContendedLocks,
                     request_deserializer=holdfast_dot_v1_dot_admin__pb2.ListContendedLocksRequest.FromString,
                     response_serializer=holdfast_dot_v1_dot_admin__pb2.ListContendedLocksResponse.SerializeToString,
+            ),
+            'ListDeadlocks': grpc.unary_unary_rpc_method_handler(
+                    servicer.ListDeadlocks,
+                    request_deserializer=holdfast_dot_v1_dot_admin__pb2.ListDeadlocksRequest.FromString,
+                    response_serializer=holdfast_dot_v1_dot_admin__pb2.ListDeadlocksResponse.SerializeToString,
             ),
             'UnmarkLock': grpc.unary_unary_rpc_method_handler(
                     servicer.UnmarkLock,
@@ -1002,6 +1019,33 @@ class AdminService:
             '/holdfast.v1.AdminService/ListContendedLocks',
             holdfast_dot_v1_dot_admin__pb2.ListContendedLocksRequest.SerializeToString,
             holdfast_dot_v1_dot_admin__pb2.ListContendedLocksResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ListDeadlocks(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/holdfast.v1.AdminService/ListDeadlocks',
+            holdfast_dot_v1_dot_admin__pb2.ListDeadlocksRequest.SerializeToString,
+            holdfast_dot_v1_dot_admin__pb2.ListDeadlocksResponse.FromString,
             options,
             channel_credentials,
             insecure,

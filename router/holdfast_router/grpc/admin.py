@@ -46,6 +46,7 @@ class AdminService:
             "ListKeyUsage": self.list_key_usage,
             "GetLockHistory": self.get_history,
             "ListContendedLocks": self.list_contended,
+            "ListDeadlocks": self.list_deadlocks,
             "UnmarkLock": self.unmark,
         }
 
@@ -128,6 +129,10 @@ class AdminService:
         found = await self._ask(caller, translation.list_contended(message))
         locks = [translation.contended_of(each) for each in found.locks]
         return pb.ListContendedLocksResponse(locks=locks, missing_groups=found.missing_groups)
+
+    async def list_deadlocks(self, caller: Caller, message: pb.ListDeadlocksRequest) -> pb.ListDeadlocksResponse:
+        found = await self._ask(caller, asked.ListDeadlocks(message.tenant))
+        return pb.ListDeadlocksResponse(deadlocks=map(translation.deadlock_of, found.deadlocks))
 
     async def unmark(self, caller: Caller, message: pb.UnmarkLockRequest) -> pb.UnmarkLockResponse:
         await self._change(caller, message.request_id, asked.UnmarkLock(message.name, message.tenant, message.reason))

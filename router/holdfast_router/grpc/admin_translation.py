@@ -10,6 +10,7 @@ from google.protobuf.timestamp_pb2 import Timestamp
 
 from holdfast.errors import InvalidArgument
 from holdfast.protocol import administration as asked
+from holdfast.protocol.deadlocks import DeadlockInfo
 from holdfast.protocol.metadata import metadata_bytes
 from holdfast.protocol.tenants import KeyRole, Quotas, TenantState
 from holdfast.v1 import admin_pb2 as pb
@@ -238,6 +239,19 @@ def _past_of(detail: asked.PastHoldDetail) -> pb.PastHold:
 def contended_of(found: asked.ContendedLock) -> pb.ContendedLock:
     return pb.ContendedLock(
         lock=lock_of(found.lock), waits=found.waits, waited=duration_of(found.waited_ms), busy=found.busy
+    )
+
+
+def deadlock_of(found: DeadlockInfo) -> pb.Deadlock:
+    waiters = [
+        pb.DeadlockWaiter(
+            waits_for=each.waits_for, holds=each.holds, process=process_of(each.process), task=each.task,
+            address=each.address, waited=duration_of(each.waited_ms), failed=each.failed,
+        )
+        for each in found.waiters
+    ]  # fmt: skip
+    return pb.Deadlock(
+        id=found.id, detect_time=_moment(found.detected_ms), ended=found.ended, waiters=waiters, omitted=found.omitted
     )
 
 

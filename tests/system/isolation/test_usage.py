@@ -169,6 +169,7 @@ async def test_every_interface_shows_holders_waiters_and_past_holders(contended:
     assert [each.caller.key for each in (*history.lock.holders, *history.waiters, *history.past)] == [shop.key_id] * 3
     (top,) = (await shop.rpc("ListContendedLocks")).locks
     assert (top.lock.name, top.waits, top.lock.marks[0].value) == ("jobs/a", 1, 7)
+    assert not (await shop.rpc("ListDeadlocks")).deadlocks
     (usage,) = (await shop.rpc("ListUsage")).tenants
     assert (usage.grants, usage.hold.count, usage.wait.p99.ToMilliseconds()) == (3, 2, 1)
     # The gate counts as a held lock.
