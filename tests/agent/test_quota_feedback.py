@@ -61,9 +61,13 @@ async def test_throttled_client_logs_one_warning(operator, url, threads, caplog)
 async def test_quota_error_names_the_limit_of_the_tenant(service, operator, url):
     key = await key_with(operator, held=10)
     async with holdfast.connect(url, key) as client, contextlib.AsyncExitStack() as stack:
+        held = []
+        async with asyncio.timeout(30):
+            while len(held) < 10:
+                with contextlib.suppress(holdfast.QuotaExceeded):  # A group's share can arrive late under load.
+                    held.append(await stack.enter_async_context(client.lock(f"lock-{len(held)}")))
         with pytest.raises(holdfast.QuotaExceeded, match="the tenant's limit is 10") as caught:
-            for number in range(11):
-                await stack.enter_async_context(client.lock(f"lock-{number}"))
+            await stack.enter_async_context(client.lock("another"))
         assert (caught.value.which, caught.value.limit) == ("held", 10)
 
         headers = {"Authorization": f"Bearer {key}", "Content-Type": "application/json"}
