@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import sys
 import threading
+import weakref
 from collections import defaultdict
 from collections.abc import Iterator
 from types import FrameType
@@ -139,6 +140,8 @@ def _is_kept(hold: AnyHold, wanted: str, job: list[FrameType] | None) -> bool:
     if lock is None or isinstance(hold.listener, Attempt):
         return lock is not None
     try:
+        if type(lock) not in weakref.ProxyTypes:  # The program has dropped the lock object.
+            return not lock._is_named
         if job is not None and not _is_used_by(job, lock):
             return False
         # A loop that acquires a permit for each task that it starts is a common way to limit concurrency.

@@ -19,7 +19,8 @@ async def test_heavy_contention_without_a_cycle_reports_no_deadlock(service, url
     outputs = [program.communicate()[0] for program in programs]
 
     assert [program.returncode for program in programs] == [0] * len(programs), outputs
-    assert not any("deadlock" in output for output in outputs)
+    print(*outputs, sep="")
+    assert [line for output in outputs for line in output.splitlines() if "holdfast:deadlock " in line] == []
     rounds, long_waits = (sum(int(output.split()[at]) for output in outputs) for at in (-2, -1))
     print(f"{rounds} rounds, of which {long_waits} waited for more than two seconds")
     assert long_waits

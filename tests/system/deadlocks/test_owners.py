@@ -2,15 +2,18 @@
 
 import asyncio
 import contextlib
+import os
 import secrets
 from concurrent.futures import ThreadPoolExecutor
 
+import grpc
 import httpx
 import pytest
 
 import holdfast
 import holdfast.admin
 import holdfast.sync
+from holdfast.v1 import admin_pb2, admin_pb2_grpc
 
 pytestmark = pytest.mark.long
 
@@ -169,6 +172,17 @@ def own_lock_without_a_block_in_a_thread(client, name):
         first.release()
 
 
+def own_dropped_lock_in_a_thread(client, name):
+    client.lock(name).acquire()
+    client.lock(name).acquire()
+
+
+CYCLES_OF_THREADS = [
+    own_lock_in_a_thread, own_session_lock_in_a_thread, own_lock_without_a_block_in_a_thread,
+    own_dropped_lock_in_a_thread,
+]  # fmt: skip
+
+
 async def jobs_that_share_a_thread(client, name, over):
     first, second = client.lock(name), client.lock(name)
     with ThreadPoolExecutor(1) as pool:
@@ -194,7 +208,7 @@ async def test_cycles_fail_and_other_long_waits_do_not(service, urls):
             for case in CYCLES:
                 name = f"{way}/{case.__name__}"
                 cycles[name] = asyncio.create_task(case(tasks, name))
-            for case in (own_lock_in_a_thread, own_session_lock_in_a_thread, own_lock_without_a_block_in_a_thread):
+            for case in CYCLES_OF_THREADS:
                 name = f"{way}/{case.__name__}"
                 cycles[name] = asyncio.wrap_future(pool.submit(case, threads, name))
 
@@ -236,6 +250,12 @@ async def test_a_deadlock_is_counted_once_and_shown_only_within_tenant_and_prefi
         async with httpx.AsyncClient(base_url=service.http_url, headers={"Authorization": f"Bearer {key}"}) as http:
             result = (await http.post("/v1/admin", json={"type": "lock.deadlocks"})).json()["result"]
             page = (await http.get("/metrics")).text.splitlines()
+        async with grpc.aio.insecure_channel(service.grpc_address) as channel:
+            call = admin_pb2_grpc.AdminServiceStub(channel).ListDeadlocks
+            (found,) = (
+                await call(admin_pb2.ListDeadlocksRequest(), metadata=[("authorization", f"Bearer {key}")])
+            ).deadlocks
+        assert (found.id, [each.process.pid for each in found.waiters]) == (whole.id, [os.getpid()] * 2)
         assert [each["id"] for each in result["deadlocks"]] == [whole.id]
         for metric in ("holdfast_tenant_deadlocks_total{", "holdfast_tenant_deadlocks_current{"):
             assert sorted(float(line.split()[-1]) for line in page if line.startswith(metric)) == [0, 1]
