@@ -350,7 +350,7 @@ class Admin:
     # Locks and sessions.
 
     async def locks(
-        self, tenant: str = "", prefix: str = "", *, order: Literal["", name, age] = ""
+        self, tenant: str = "", prefix: str = "", *, order: Literal["", "name", "age"] = ""
     ) -> AsyncIterator[LockDetail]:
         """Iterate over the locks of a tenant that are in use.
 

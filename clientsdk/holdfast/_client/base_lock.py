@@ -20,7 +20,7 @@ import msgspec
 from holdfast._util.arguments import Seconds, ttl_ms_of
 from holdfast.core.lock import HELD, IDLE, LOST, RELEASING, Hold, SessionOfLocks
 from holdfast.core.runtime import Waiter
-from holdfast.errors import AlreadyHeld, InvalidArgument, LockLost, NotHeld, OutcomeUnknown, Rejected
+from holdfast.errors import AlreadyHeld, InvalidArgument, LockLost, LockTimeout, NotHeld, OutcomeUnknown, Rejected
 from holdfast.protocol.frames import Kind, LockView, Mode, Options, Reason, Status
 from holdfast.protocol.lockid import LockID
 
@@ -365,6 +365,10 @@ class BaseLock(Shared[Taker]):
     def _withdraw(self, hold: BackendHold, error: BaseException) -> None:
         """Clean up after an acquire that has failed or was interrupted."""
         hold.give_up()
+        if isinstance(error, LockTimeout) and error.holder_token and self._taker is not None:
+            from .deadlocks import note_own_hold  # noqa: PLC0415 - that module imports this one
+
+            note_own_hold(error, self._taker, hold.core.signing_key)
         if self._link.reporter is not None:
             self._link.reporter.not_acquired(error)
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 import threading
 import weakref
+from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any, Final, Literal
 
@@ -12,8 +13,8 @@ from holdfast._transport.agent_tasks import LinkWithAgent, TaskHold
 from holdfast._transport.base import Connector
 from holdfast.core.agent import AgentCore
 from holdfast.core.agent_hold import AgentHold
-from holdfast.core.lock import ASKED, WAITING, Hold
-from holdfast.errors import Deadlock, InvalidArgument
+from holdfast.core.lock import ASKED, HELD, WAITING, Hold
+from holdfast.errors import Deadlock, InvalidArgument, LockTimeout
 from holdfast.protocol.deadlocks import (
     REPORT_BYTES_MAX,
     REPORT_EVERY_MS,
@@ -53,6 +54,33 @@ def register(link: object) -> None:
 
 def _cores() -> list[Core]:
     return [link.core for known in _links.valuerefs() if (link := known()) is not None and not link.core.closed]
+
+
+def note_own_hold(error: LockTimeout, taker: object, signing_key: bytes) -> None:
+    """Say so in the error if the task or thread ``taker`` has waited for a lock that it holds through any client."""
+    token = error.holder_token if error.holder_count == 1 else 0
+    holds = (
+        hold for core in _cores() if core.signing_key == signing_key for hold in _holds_of(core, error.name, token)
+    )
+    if any(taker_of(hold) is taker for hold in holds):
+        error.held_by_caller = True
+        error.args = (
+            f"{error}; the calling {'thread' if isinstance(taker, threading.Thread) else 'task'} holds it itself",
+        )
+
+
+def _holds_of(core: Core, name: str, token: int) -> Sequence[AnyHold]:
+    """Return the holds of a name, or only the one with ``token`` if that is not 0. Another thread may own the core."""
+    if isinstance(core, AgentCore):
+        return core.holds_of(name, token)
+    holds = [
+        hold
+        for group in core.groups.copy().values()
+        for each in ([token] if token else group.held.copy())
+        if (lease := group.held.get(each)) is not None
+        for hold in lease.holds_of(each)
+    ]
+    return [hold for hold in holds if isinstance(hold, Hold) and hold.name == name and hold.state is HELD]
 
 
 def holds_locks() -> bool:

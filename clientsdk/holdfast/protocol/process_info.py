@@ -47,7 +47,7 @@ class ProcessInfo(Struct, frozen=True):
         return bool(self.host or self.pid or self.program)
 
     def __str__(self) -> str:
-        place = " ".join(filter(None, (self.pid and f"pid {self.pid}", self.host and f"on {self.host}")))
+        place = " ".join(filter(None, (f"pid {self.pid}" if self.pid else "", self.host and f"on {self.host}")))
         if self.program:
             return f"{self.program} ({place})" if place else self.program
         return place if self.pid else f"a process {place}".rstrip()

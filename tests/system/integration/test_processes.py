@@ -1,11 +1,13 @@
 """Tests that every interface shows the host, process id and program of holders, waiters, sessions and past holds."""
 
 import asyncio
+import contextlib
 import json
 import os
 import socket
 import subprocess
 import sys
+from concurrent.futures import ThreadPoolExecutor
 
 import grpc
 import httpx
@@ -113,6 +115,40 @@ async def test_waiter_timeout_session_and_history_name_the_process(service, urls
         async with holder.session() as session, session.lock(f"{name}/in-session"):
             assert {each.process async for each in admin.sessions()} == {BILLING}
             assert {each.process async for each in waiter.sessions()} == {BILLING}
+
+
+async def test_timeout_says_whether_the_calling_task_holds_the_lock(service, urls, way):
+    async def attempt(client):
+        with pytest.raises(holdfast.LockTimeout) as caught:
+            await client.lock(f"task/{way}", wait=0.01).acquire()
+        return caught.value.held_by_caller, str(caught.value).endswith("the calling task holds it itself")
+
+    async with (
+        holdfast.connect(urls[way], service.api_key, held_by="agent") as client,
+        holdfast.connect(service.url, service.api_key) as other,
+        client.lock(f"task/{way}"),
+    ):
+        assert await attempt(client) == await attempt(other) == (True, True)
+        assert await asyncio.create_task(attempt(client)) == (False, False)
+
+
+@pytest.mark.parametrize("wait", [0, 0.01])
+@pytest.mark.parametrize("shared", [False, True])
+def test_timeout_says_whether_the_calling_thread_holds_the_lock(service, urls, way, reader, wait, shared):
+    name = f"thread/{way}/{wait}/{shared}"
+
+    def attempt():
+        with pytest.raises(holdfast.LockTimeout) as caught, client.lock(name, wait=wait):
+            pass
+        return caught.value.held_by_caller, str(caught.value).endswith("the calling thread holds it itself")
+
+    with holdfast.sync.connect(urls[way], service.api_key) as client, ThreadPoolExecutor(1) as pool:
+        first = reader.lock(name, shared=True) if shared else contextlib.nullcontext()
+        with ThreadPoolExecutor(1) as another:
+            another.submit(first.__enter__).result()
+            with client.lock(name, shared=shared):
+                assert attempt() == (True, True)
+                assert pool.submit(attempt).result() == (False, False)
 
 
 def test_http_header_describes_locks_and_sessions(service, reader):

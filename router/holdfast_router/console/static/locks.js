@@ -80,10 +80,10 @@ export const incomplete = (groups) =>
 const orderOf = (scope) => (scope.params.order === "age" ? "age" : "name");
 
 /** Return a column title that sorts the list. */
-function sorting(scope, title, order, arrow) {
+function sorting(scope, title, order) {
   const isChosen = orderOf(scope) === order;
-  const link = { href: scope.to("locks", { prefix: prefixOf(scope), order }), "aria-current": isChosen && "true", "data-title": title };
-  return h("a", link, title, isChosen && h("span", { "aria-hidden": "true" }, ` ${arrow}`));
+  const href = scope.to("locks", { prefix: prefixOf(scope), order });
+  return h("a", { href, class: `by-${order}`, "aria-current": isChosen && "true", "data-title": title }, title);
 }
 
 export const locks = {
@@ -105,7 +105,7 @@ export const locks = {
       ],
     }));
     const columns = [
-      [sorting(scope, "Name", "name", "↑"), "wide"], ["Holder"], ["Client"], [sorting(scope, "Held for", "age", "↓"), "figure"],
+      [sorting(scope, "Name", "name"), "wide sorts"], ["Holder"], ["Client"], [sorting(scope, "Held for", "age"), "figure sorts"],
       ["Waiting", "figure"], ["Tree, marks"],
     ];
     let empty = "No locks are in use. To acquire a lock, run: holdfast lock deploy -- sleep 60";
