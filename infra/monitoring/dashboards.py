@@ -393,7 +393,16 @@ OWN_ROWS: list[Row] = [
         ),
     ],
     "Locks",
-    [NOT_GRANTED, HOLDS_ENDED],
+    [
+        NOT_GRANTED,
+        HOLDS_ENDED,
+        chart(
+            "Deadlocks",
+            "Cycles of callers that wait for each other. `holdfast deadlocks` shows them.",
+            f"sum(max without (instance) (holdfast_tenant_deadlocks_current{TENANT}))",
+            "deadlocks",
+        ),
+    ],
     "Latency",
     [REQUEST, WAIT],
     [HOLD, HANDOVER],

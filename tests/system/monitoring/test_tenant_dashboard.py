@@ -86,7 +86,12 @@ class Shop:
         (port,) = free_ports(1)
         self._api = f"http://127.0.0.1:{port}/api/v1/query"
         process = subprocess.Popen(
-            ["prometheus", "--config.file=prometheus.yaml", f"--web.listen-address=127.0.0.1:{port}"],
+            [
+                "prometheus",
+                "--config.file=prometheus.yaml",
+                "--storage.tsdb.path=series",
+                f"--web.listen-address=127.0.0.1:{port}",
+            ],
             cwd=root,
             stderr=subprocess.DEVNULL,
         )
