@@ -192,3 +192,14 @@ def test_routers_count_as_missing_if_no_node_relays_messages() -> None:
     peers = Peers("a")
     coverage = Routers(peers, lambda: 3, lambda: 0.0).coverage(Gathered({peers.me: None}), True)
     assert (coverage.responded, coverage.missing) == (1, 2)
+
+
+def test_refusals_by_a_group_count_as_current_refusals(served: Served, visitor: Visitor) -> None:
+    key = served.admin("tenant.create", id="full", quotas={"held": 0})["api_key"]
+    visitor.sign_in(key)
+
+    def is_shown() -> Any:
+        served.traced("/v1/acquire", key, name="a")
+        return visitor.get("/console/activity").json()["recent"].get("held")
+
+    until(is_shown, 60)
