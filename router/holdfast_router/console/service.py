@@ -113,8 +113,14 @@ class TenantActivity(Struct, frozen=True):
     coverage: Coverage | None = None
 
 
+class TenantUse(Struct, frozen=True):
+    tenant: TenantInfo
+    used: Amounts | None
+    recent: dict[str, float]
+
+
 class TenantsActivity(Struct, frozen=True):
-    tenants: list[TenantActivity]
+    tenants: list[TenantUse]
     cursor: str
     coverage: Coverage
 
@@ -268,7 +274,7 @@ class Console:
         assert isinstance(page, admin.TenantPage)
         found = await self._all_activity.figures([tenant.number for tenant in page.tenants], None, operator=True)
         rows = [
-            TenantActivity(tenant, self.activity.used(tenant.number), recent)
+            TenantUse(tenant, self.activity.used(tenant.number), recent)
             for tenant, recent in zip(page.tenants, found.recent, strict=True)
         ]
         return json_of(TenantsActivity(rows, page.cursor, found.coverage))

@@ -14,6 +14,7 @@ REMOVED_INTERNALS = {
     "holdfast.agent.blocking.AgentConnection",
     "holdfast.agent.hold.LinkOfHolds",
     "holdfast.exit_handlers.exit_on_sigterm",
+    "holdfast_router.console.activity.Sample",
     "holdfast_router.http.application.Paths",
 }
 """Undocumented names that only the packages themselves could use, and that their old modules no longer have."""
