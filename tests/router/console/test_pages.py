@@ -13,6 +13,7 @@ from selenium.webdriver.common.keys import Keys
 
 import holdfast.sync
 from holdfast.cluster import Shape
+from holdfast.protocol.process_info import local_process
 from holdfast.servers.health import CATCH_UP_S
 from holdfast_router.console.health import Health
 from tests.agent.conftest import RunningAgent
@@ -188,7 +189,8 @@ def test_lock_page_shows_holders_waiters_and_marks(served: Served, browser: Brow
         assert (row["Waiting"], row["Waits"], row["Holder"]) == ("2", "2", "host-1<b>editor</b> at 127.0.0.1")
         browser.open(page)
         (row,) = browser.rows("Holders")
-        assert (row["Process, key and address"], row["Mode"]) == ("<b>editor</b> at 127.0.0.1", "exclusive, tree")
+        assert row["Process, key and address"] == f"{local_process()} <b>editor</b> at 127.0.0.1"
+        assert row["Mode"] == "exclusive, tree"
         assert [row["Process, key and address"] for row in browser.rows("Queue")] == ["first at 127.0.0.1"] * 2
         assert [(row["Mark"], row["Value"]) for row in browser.rows("Marks")] == [("gate", "42")]
         assert browser.texts("main button") == []

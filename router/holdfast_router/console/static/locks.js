@@ -12,7 +12,7 @@ export const nameOfHolder = (hold) => (hold.delegated ? "an agent" : hold.metada
 
 /** Return the process of a holder or waiter, followed by its key and address. */
 export const origin = (one) =>
-  one.process ? [processText(one.process), h("small", { class: "below" }, caller(one))] : caller(one);
+  one.process ? [processText(one.process), " ", h("small", { class: "below" }, caller(one))] : caller(one);
 
 /** Return the key and address of a holder or waiter. A cluster below level 4 does not record them. */
 export const caller = (one) =>
