@@ -12,6 +12,7 @@ import threading
 import weakref
 from collections import defaultdict
 from collections.abc import Iterator
+from contextlib import ExitStack
 from types import FrameType
 from typing import Any, Final
 
@@ -126,11 +127,14 @@ def _job_of(thread: threading.Thread) -> list[FrameType] | None:
 
 
 def _is_used_by(job: list[FrameType], lock: BaseLock[Any]) -> bool:
-    """Return whether one of the frames has entered the lock's block, or has the lock in a local variable."""
+    """Return whether one of the frames has entered the lock's block, or has it in a local variable or ``ExitStack``."""
     if getattr(getattr(lock, "_block", None), "frame_id", 0) in map(id, job):
         return True
     own = (frame for frame in job if not frame.f_globals.get("__name__", "").startswith("holdfast."))
-    locks = (value for frame in own for value in list(frame.f_locals.values()) if issubclass(type(value), BaseLock))
+    values = [value for frame in own for value in list(frame.f_locals.values())]
+    for stack in [value for value in values if type(value) is ExitStack]:
+        values += [getattr(leave, "__self__", None) for _, leave in list(getattr(stack, "_exit_callbacks", ()))]
+    locks = (value for value in values if issubclass(type(value), BaseLock))
     return any(place._hold is lock._hold for each in locks for place in each._places)
 
 

@@ -177,9 +177,15 @@ def own_dropped_lock_in_a_thread(client, name):
     client.lock(name).acquire()
 
 
+def own_lock_in_an_exit_stack(client, name):
+    with contextlib.ExitStack() as stack:
+        for _ in range(2):
+            stack.enter_context(client.lock(name))
+
+
 CYCLES_OF_THREADS = [
     own_lock_in_a_thread, own_session_lock_in_a_thread, own_lock_without_a_block_in_a_thread,
-    own_dropped_lock_in_a_thread,
+    own_dropped_lock_in_a_thread, own_lock_in_an_exit_stack,
 ]  # fmt: skip
 
 
@@ -197,7 +203,7 @@ async def jobs_that_share_a_thread(client, name, over):
 async def test_cycles_fail_and_other_long_waits_do_not(service, urls):
     over, cycles, others = asyncio.Event(), {}, {}
     async with contextlib.AsyncExitStack() as stack:
-        pool = stack.enter_context(ThreadPoolExecutor(8))
+        pool = stack.enter_context(ThreadPoolExecutor(2 * len(CYCLES_OF_THREADS)))
         for way in ("second", "agent"):
             options = {"url": urls[way], "api_key": service.api_key, "on_deadlock": "raise", "timeout": 30}
             tasks = await stack.enter_async_context(holdfast.connect(**options, held_by="agent"))
