@@ -366,9 +366,9 @@ class BaseLock(Shared[Taker]):
         """Clean up after an acquire that has failed or was interrupted."""
         hold.give_up()
         if isinstance(error, LockTimeout) and error.holder_token and self._taker is not None:
-            from .deadlocks import note_own_hold  # noqa: PLC0415 - that module imports this one
-
-            note_own_hold(error, self._taker, hold.core.signing_key)
+            note_own_hold = getattr(self._link, "note_own_hold", None)  # set by deadlocks.register
+            if note_own_hold is not None:
+                note_own_hold(error, self._taker, hold.core.signing_key)
         if self._link.reporter is not None:
             self._link.reporter.not_acquired(error)
 

@@ -47,9 +47,10 @@ def check_on_deadlock(on_deadlock: object) -> None:
         raise InvalidArgument(f"on_deadlock must be 'warn' or 'raise', got {on_deadlock!r}")
 
 
-def register(link: object) -> None:
+def register(link: Any) -> None:
     """Include the locks of this transport's core in the reports of all clients of the same tenant."""
     _links[id(link)] = link
+    link.note_own_hold = note_own_hold
 
 
 def _cores() -> list[Core]:
