@@ -85,3 +85,21 @@ async def test_only_a_router_that_failed_stays_listed(node, routers, end, states
     routers.append(await node.router())
     await until(routers[-1].peers.others)
     assert listed(routers[-1]) == states
+
+
+async def test_failed_router_does_not_reappear_when_its_replacement_is_shut_down(node, routers):
+    observer, failing, replacement = routers
+
+    def listed():
+        return [each.state for each in observer.peers.others() if each.address == "127.0.0.1:1"]
+
+    failing.peers.listening("127.0.0.1:1")
+    await until(lambda: listed() == [RouterState.UP])
+    failing.peers.close = lambda: None
+    await routers.pop(1).close()
+    await until(lambda: listed() == [RouterState.DOWN])
+    replacement.peers.listening("127.0.0.1:1")
+    await until(lambda: listed() == [RouterState.UP])
+    await routers.pop().close()
+    await until(lambda: RouterState.UP not in listed())
+    assert listed() == []

@@ -36,6 +36,9 @@ class Relay:
         record = decode_router(body)
         if self._is_current(identity, connection):
             self._connected[identity] = connection, replace(record, identity=identity)
+            # A failed router that this one replaces must not reappear when this one is shut down.
+            place = record.host, record.address
+            self._departed = {key: each for key, each in self._departed.items() if (each.host, each.address) != place}
             self._announce()
 
     def disconnected(self, identity: str, connection: Connection) -> None:
