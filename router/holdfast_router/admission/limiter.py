@@ -87,6 +87,7 @@ class RateLimiter:
         self._rows: dict[int, int] = {}
         """The number of rows that each tenant has scanned but not paid for, because they cost less than one
         operation."""
+        local.above_share = self._above_share
 
     def start(self) -> None:
         if self._shared is not None:
@@ -115,8 +116,8 @@ class RateLimiter:
             self._rates.charge(tenant, quotas, operations)
         else:
             in_flight = self._in_flight.get(tenant * _LANES + lane, 0)
-            limit = self._in_flight_max(tenant, quotas, in_flight)
-            if in_flight >= limit:
+            is_below_share = in_flight < quotas.in_flight // self._local.routers
+            if not is_below_share and in_flight >= (limit := self._in_flight_max(tenant, quotas, in_flight)):
                 # Retry-After is the latency of a batch, scaled by how far the tenant is over its limit.
                 took_s = max(self._took_s.get(lane, 0.0), RETRY_S_MIN)
                 decision = Denied(IN_FLIGHT, quotas.in_flight, took_s * in_flight / limit)
@@ -131,6 +132,14 @@ class RateLimiter:
         if in_flight < share or self._local.lenders is None:
             return share
         return max(self._local.lenders.in_flight_max(tenant, quotas), share)
+
+    def _above_share(self) -> set[int]:
+        return {
+            tenant
+            for key, in_flight in self._in_flight.items()
+            if (tenant := key // _LANES) in self._quotas
+            and in_flight > max(self._quotas[tenant].in_flight // self._local.routers, 1)
+        }
 
     def admit_unpaid(self, tenant: int, operations: int, lane: int, *, priority: bool) -> bool:
         """Admit a batch for a stalled group without charging it, and return whether the lane had room for it.
@@ -154,10 +163,13 @@ class RateLimiter:
 
     def wait(self, tenant: int, operations: int, decided: Decided, lane: int = NO_GROUP) -> None:
         """Wait for a deferred decision. ``decided`` is called once, when Redis or the other routers have responded
-        or timed out."""
+        or timed out. The batch is in flight meanwhile, so that waiting batches cannot together exceed that limit."""
+        key = tenant * _LANES + lane
+        self._in_flight[key] = self._in_flight.get(key, 0) + operations
         self._rates.wait(tenant, operations, partial(self._decided, tenant, operations, lane, decided))
 
     def _decided(self, tenant: int, operations: int, lane: int, decided: Decided, decision: Decision) -> None:
+        self.ended(tenant, operations, 0.0, lane)
         self._count(tenant, ADMITTED if decision is None else decision.quota, operations, lane)
         decided(decision)
 
@@ -280,6 +292,8 @@ class LocalLimiter:
         self.on_lent: Callable[[int, Quotas, int], None] = lambda tenant, quotas, tokens: None
         """Receives the number of tokens that borrowers have used: those that this router has lent, and its part of
         those that they have earned themselves."""
+        self.above_share: Callable[[], set[int]] = set
+        """Returns the tenants that have more operations in flight than this router's equal share."""
         self._buckets: dict[int, TokenBucket] = {}
         self._quotas: dict[int, Quotas] = {}
         """The quotas from which each tenant's bucket was sized."""

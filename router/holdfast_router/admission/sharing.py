@@ -317,10 +317,13 @@ class Sharing:
         now, me = self._clock(), self._peers.me.identity
         claims = self._claims.get(tenant, {})
         if now - claims.get(me, -inf) >= CLAIM_S / 2:
-            self._claimed(me, tenant)
-            self._peers.publish(CLAIM, tenant)
+            self._claim(tenant)
         claimants = sum(now - at < CLAIM_S for at in self._claims[tenant].values())
         return quotas.in_flight * (len(self._lenders) + 1) // (self._local.routers * claimants)
+
+    def _claim(self, tenant: int) -> None:
+        self._claimed(self._peers.me.identity, tenant)
+        self._peers.publish(CLAIM, tenant)
 
     def _claimed(self, router: str, tenant: int) -> None:
         self._claims.setdefault(tenant, {})[router] = self._clock()
@@ -356,7 +359,7 @@ class Sharing:
 
     def _sweep_later(self) -> None:
         if self._sweeper is None:
-            self._sweeper = self._later(KEPT_S / 2, self._sweep)
+            self._sweeper = self._later(CLAIM_S / 2, self._sweep)
 
     def _sweep(self) -> None:
         now, self._sweeper = self._clock(), None
@@ -364,6 +367,9 @@ class Sharing:
             if now - account.active_at >= KEPT_S and not account.waiting and tenant not in self._round:
                 self._local.widened.discard(tenant)
                 self._bucket(tenant, self._accounts.pop(tenant), now)
+        # Operations for a slow group stay in flight for longer than a claim is valid.
+        for tenant in self._local.above_share() & self._claims.keys():
+            self._claim(tenant)
         self._claims = {
             tenant: valid
             for tenant, claims in self._claims.items()

@@ -293,3 +293,27 @@ def test_routers_that_need_more_operations_in_flight_divide_the_quota():
     assert [fill(each) for each in (one, two, one, three, one, two)] == [30, 15, 15, 10, 10, 10]
     world.run(1.1)
     assert fill(two) == 30
+
+
+def test_operations_that_stay_in_flight_keep_limiting_the_other_routers():
+    world, admitted = World(3, 10_000, 10_000, in_flight=30), []
+    for router in world.routers:
+        admitted.append(sum(router.limiter.ask(1, 1) is None for _ in range(40)))
+        world.run(3)
+    assert admitted == [30, 15, 10]
+    for router, operations in zip(world.routers, admitted, strict=True):
+        router.limiter.ended(1, operations, 0.0)
+    world.run(3)
+    assert not world.timers
+
+
+def test_batches_that_wait_for_tokens_count_as_in_flight():
+    world, decisions = World(10, 1, 100, in_flight=30), []
+    limiter = world.routers[0].limiter
+    for _ in range(100):
+        if (decision := limiter.ask(1, 1)) is LATER:
+            limiter.wait(1, 1, decisions.append)
+        else:
+            decisions.append(decision)
+    world.run(1)
+    assert decisions.count(None) == limiter.status()["under_way"] == 30
