@@ -16,7 +16,7 @@ from opentelemetry.metrics import Observation
 
 from holdfast._util.extensions import is_extension
 from holdfast.protocol.addresses import join_address
-from holdfast.protocol.frames import encode
+from holdfast.protocol.frames import decode_events, encode
 from holdfast.protocol.limits import META_SILENCE_S, TRACES_PER_SECOND
 from holdfast.protocol.messages import Beat, GroupRole, MetaDelta, MetaRecord, Msg
 from holdfast.protocol.signing import signing_key
@@ -46,6 +46,7 @@ from .operations import Operations
 from .peers import Peers
 from .sdk.connection import ClientConnection
 from .sdk.listener import ALONE, ClientListener, Routes
+from .sdk.quota_limits import add_held_limits
 from .sdk.requests import Requests
 from .sdk.watches import Watches
 from .status import ClusterStatus
@@ -439,7 +440,9 @@ class Router:
         # Deliver responses first, because a client must know its ticket before it receives the grant.
         self._groups.settle(group)
         self._groups.contended(group)
-        events = self._routes.tell(group, body)
+        events = decode_events(body)
+        add_held_limits(events, self.directory.quotas)
+        self._routes.tell(group, events)
         if self.tracer.waiting:
             self.tracer.on_events(group, events)
 

@@ -78,6 +78,33 @@ async def test_quota_error_names_the_limit_of_the_tenant(service, operator, url)
             assert json.load(response)["limit"] == 10
 
 
+@pytest.mark.long
+async def test_waiter_that_is_rejected_in_the_queue_learns_the_limit(service, operator, monkeypatch):
+    async def is_rejected(client, name):
+        try:
+            async with client.lock(name):
+                return False
+        except holdfast.QuotaExceeded as error:
+            return error.limit == 1
+
+    created = await operator.create_tenant("queued")
+    async with holdfast.connect(service.url, created.api_key) as client, contextlib.AsyncExitStack() as stack:
+        for number in range(20):
+            await stack.enter_async_context(client.lock(f"lock-{number}"))
+        async with client.lock("wanted"):
+            waiting = asyncio.create_task(stack.enter_async_context(client.lock("wanted", wait=60)))
+            async with asyncio.timeout(30):
+                while not (await client.get("wanted")).waiters:
+                    await asyncio.sleep(0.01)
+                await operator.set_tenant("queued", held=1)
+                monkeypatch.setattr("holdfast.core.refusals.SHARE_PAUSES_MS", ())
+                while not all([await is_rejected(client, f"probe-{number}") for number in range(40)]):
+                    pass  # Not every group has its smaller share yet.
+        with pytest.raises(holdfast.QuotaExceeded, match="the tenant's limit is 1") as caught:
+            await waiting
+        assert caught.value.limit == 1
+
+
 async def test_burst_follows_the_rate_unless_it_was_chosen(operator):
     assert (await operator.create_tenant("bursts", rate=20)).tenant.quotas["burst"] == 40
     changes = [{"rate": 5000}, {"held": 3}, {"rate": 30, "burst": 7}, {"rate": 50}, {"plan": "free", "rate": 8}]

@@ -9,6 +9,7 @@ import msgspec
 from holdfast.protocol.errors import Code
 from holdfast.protocol.frames import Event, decode_answers, decode_events
 from holdfast.protocol.messages import GroupRole, Refusal
+from holdfast_router import process
 from holdfast_router.dispatch.group import Breaker, GroupDispatch, ResendBudget
 from holdfast_router.dispatch.queues import (
     QUEUE_BATCHES_MAX,
@@ -272,7 +273,7 @@ MUTANTS = (
     ),
     Mutant(
         "events of another tenant", Promise.APART,
-        patches(patch(listener, "decode_events", _of_nobody), patch(Routes, "learn", _learns_every_claim)),
+        patches(patch(process, "decode_events", _of_nobody), patch(Routes, "learn", _learns_every_claim)),
         (_PROCESSES,),
     ),
 )  # fmt: skip

@@ -127,8 +127,8 @@ class AbstractHold(Timed):
         """Handle the grant of the lock ``name`` to this queued acquire. The lease deadline does not change."""
         raise NotImplementedError
 
-    def ticket_ended(self, reason: Reason, holder: str = "") -> None:
-        """Handle a queued acquire (a ticket) that ended without a grant. ``holder`` describes what it waited for."""
+    def ticket_ended(self, reason: Reason, text: str = "") -> None:
+        """Handle a queued acquire (a ticket) that ended without a grant. ``text`` names the holder or the limit."""
         raise NotImplementedError
 
     def query_ticket(self) -> None:

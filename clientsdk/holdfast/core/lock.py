@@ -414,10 +414,10 @@ class Hold(Grant):
         self._drop_ticket()
         self._held(token)
 
-    def ticket_ended(self, reason: Reason, holder: str = "") -> None:
+    def ticket_ended(self, reason: Reason, text: str = "") -> None:
         self._drop_ticket()
         if reason == Reason.TIMED_OUT:
-            self._fail(timed_out(self.name, self.wait_s, holder))
+            self._fail(timed_out(self.name, self.wait_s, text))
         elif reason == Reason.CANCELLED:
             # A retry would in turn cancel the other copy.
             self._fail(Rejected(f"a duplicate of this request has replaced it in the queue of lock {self.name!r}"))
@@ -425,7 +425,7 @@ class Hold(Grant):
             self._leave_lease()
             self.state = ASKED
             if not self._retry_for_quota(Status.QUOTA_HELD):
-                self._fail(refusal(Status.QUOTA_HELD, None, self.name, self.wait_s))
+                self._fail(refusal(Status.QUOTA_HELD, int(text) if text.isdecimal() else None, self.name, self.wait_s))
         elif self.session is not None:
             self._fail(SessionLost(reason, (), "the session ended while waiting for this lock"))
         elif self.wait_ms == 0 and self._is_steal:

@@ -20,7 +20,6 @@ from holdfast.protocol.frames import (
     Event,
     Status,
     decode_answers,
-    decode_events,
     encode,
 )
 from holdfast.protocol.limits import (
@@ -444,9 +443,8 @@ class Routes:
             self._routes_of[its].discard(oldest)
             self._miss(its, oldest[0])
 
-    def tell(self, group: int, body: bytes) -> list[Event]:
-        """Send a group's events to their clients, and return all decoded events."""
-        events = decode_events(body)
+    def tell(self, group: int, events: list[Event]) -> None:
+        """Send a group's events to their clients."""
         by_caller: dict[ClientConnection, list[Event]] = {}
         for event in events:
             caller = self._routes.get((group, event.tenant, event.client))
@@ -458,7 +456,6 @@ class Routes:
                 by_caller.setdefault(caller, []).append(event)
         for caller, mine in by_caller.items():
             caller.connection.send(Msg.EVENTS, group, 0, encode(mine))
-        return events
 
     def _miss(self, caller: ClientConnection, group: int) -> None:
         self._missed.setdefault(caller, set()).add(group)

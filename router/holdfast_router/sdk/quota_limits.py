@@ -1,11 +1,12 @@
-"""Puts a tenant's own limits into the responses of a group, which knows only its share of each quota."""
+"""Puts a tenant's own limits into the responses and events of a group, which knows only its share of each quota."""
 
 from __future__ import annotations
 
 import re
+from collections.abc import Mapping
 from typing import Final
 
-from holdfast.protocol.frames import Status, decode_answers, encode
+from holdfast.protocol.frames import Event, EventKind, Reason, Status, decode_answers, encode
 from holdfast.protocol.tenants import Quotas
 
 _QUOTAS: Final[dict[int, str]] = {
@@ -17,6 +18,8 @@ find_quota_status: Final = re.compile(b"[%s]" % re.escape(bytes(_QUOTAS))).searc
 """Searches encoded responses for a byte that may be the status of an exhausted quota."""
 STATUSES_AT_MAX: Final = 4
 """The largest offset of the statuses in encoded responses."""
+_ENDED: Final = int(EventKind.ENDED)
+_REFUSED: Final = int(Reason.REFUSED)
 
 
 def with_tenant_limits(body: bytes, quotas: Quotas) -> bytes:
@@ -25,3 +28,10 @@ def with_tenant_limits(body: bytes, quotas: Quotas) -> bytes:
     limits = {at: getattr(quotas, _QUOTAS[status]) for at, status in enumerate(answers.statuses) if status in _QUOTAS}
     answers.details.update(limits)
     return encode(answers) if limits else body
+
+
+def add_held_limits(events: list[Event], quotas: Mapping[int, Quotas]) -> None:
+    """Put the tenant's ``held`` quota into the text of each event that rejects a waiter because of that quota."""
+    for event in events:
+        if event.reason == _REFUSED and event.kind == _ENDED and event.tenant in quotas:
+            event.text = str(quotas[event.tenant].held)

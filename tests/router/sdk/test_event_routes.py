@@ -15,7 +15,7 @@ from holdfast_router.sdk.listener import Routes
 
 GROUP, TENANT, CLIENT = 1, 7, 3
 ANSWERS = encode(Answers(bytes([Status.OK]), [1], [0], {}))
-EVENT = encode([Event(TENANT, CLIENT, EventKind.GRANTED, 1, 1, "a", 2, 0, 1, 0)])
+EVENTS = [Event(TENANT, CLIENT, EventKind.GRANTED, 1, 1, "a", 2, 0, 1, 0)]
 
 
 class Wire:
@@ -43,9 +43,9 @@ async def test_late_response_on_replaced_connection_does_not_reroute_events() ->
     batch = PendingBatch(left, 1, Msg.OPS, b"", 0.0, CLIENT)
     for each in (left, present, left):
         routes.learn(GROUP, batch, each, ANSWERS)
-    routes.tell(GROUP, EVENT)
+    routes.tell(GROUP, EVENTS)
     assert [wire.sent for wire in wires] == [[], [Msg.EVENTS]]
     routes.gone(present)
     routes.learn(GROUP, batch, left, ANSWERS)
-    routes.tell(GROUP, EVENT)
+    routes.tell(GROUP, EVENTS)
     assert wires[0].sent == [Msg.EVENTS], "the old connection is used once the new one has closed"
