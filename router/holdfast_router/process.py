@@ -7,7 +7,7 @@ import logging
 import os
 import secrets
 import signal
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -208,13 +208,11 @@ class Router:
         )
         return instruments
 
-    def _observe(self, value_of: Callable[[int], int]) -> list[Observation]:
+    def _observe(self, value_of: Callable[[int], int]) -> Iterator[Observation]:
         """Observe a value for each tenant that has sent requests to this router or has a value other than 0."""
-        return [
-            Observation(value, {"tenant": tenant.id})
-            for number, tenant in list(self.directory.tenants.items())
-            if (value := value_of(number)) or number in self.limiter.counts
-        ]
+        for number, tenant in list(self.directory.tenants.items()):
+            if (value := value_of(number)) or number in self.limiter.counts:
+                yield Observation(value, {"tenant": tenant.id})
 
     def _tenant_id(self, number: int) -> str:
         """Return the id of the tenant with the given number, or an empty string if the tenant was deleted."""
