@@ -325,6 +325,11 @@ class LocalLimiter:
         rate, burst = max(quotas.rate / self.routers, RATE_MIN), max(quotas.burst / self.routers, 1.0)
         return rate, burst + rate * SLACK_S if tenant in self.widened else burst
 
+    def note_taken(self, tenant: int, tokens: int) -> None:
+        """Count tokens from Redis as used at this router, so that it does not lend what its own clients need."""
+        if tenant in self._buckets:
+            self._buckets[tenant].taken += tokens
+
     def used(self) -> list[tuple[int, Quotas]]:
         """Return the tenants whose buckets may not be full, with their quotas."""
         return list(self._quotas.items())

@@ -150,6 +150,8 @@ class RedisBuckets:
                 async with asyncio.timeout(max(ANSWER_S_MAX - waited_s, ANSWER_S_MIN)):
                     answers = await self._call(some)
                 self._tokens.answered(some, answers)
+                for row, granted in zip(some, answers, strict=True):
+                    self._local.note_taken(row.tenant, granted.tokens)
 
     async def _pause(self, tell_at: float) -> None:
         """Wait until a tenant urgently needs a Redis call, or until the next regular report is due."""

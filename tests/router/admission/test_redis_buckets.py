@@ -100,6 +100,12 @@ async def test_routers_share_one_bucket_per_tenant(server: RedisServer) -> None:
         assert await ask(two, 1) is None
 
 
+async def test_tokens_from_redis_count_as_the_use_that_a_lender_keeps(server: RedisServer) -> None:
+    async with routers_of(server) as (router,):
+        assert await ask(router, 50) is None
+        assert router._local.bucket(1, LIMIT, time.monotonic()).taken >= 50
+
+
 async def test_status_reports_the_whole_quota_with_redis_and_the_local_share_without_it(server: RedisServer) -> None:
     async with routers_of(server) as (router,):
         whole = router.rate_limit_status(1, LIMIT)
