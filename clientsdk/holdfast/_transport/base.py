@@ -280,6 +280,8 @@ class Connector:
         core = self.core
         core.flush_soon()
         until_ms = self._clock_ms() + min(FAREWELL_S, self._timeout_s) * 1000
+        if core.local_refusals.send(core):
+            await self.pause(FAREWELL_LOOK_S)  # The report has no response, but must be written before the hang-up.
         while (core.busy if core.connected else awaits_connection and not core.closed) and self._clock_ms() < until_ms:
             await self.pause(FAREWELL_LOOK_S)
 
@@ -338,8 +340,8 @@ class Connector:
 
     def _connected(self, welcome: Welcome, peer: str) -> None:
         self.core.finds_deadlocks = welcome.finds_deadlocks
-        self.core.start(welcome.tenant, welcome.signing_key, welcome.role, welcome.prefix)
         self.core.local_refusals.is_accepted = welcome.counts_refusals
+        self.core.start(welcome.tenant, welcome.signing_key, welcome.role, welcome.prefix)
         self.core.local_refusals.report(self.core)
         self._refusal = None
         self.log(logging.INFO, "connected to %s", peer)

@@ -205,8 +205,8 @@ class ClientCore(Runtime):
 
     @property
     def is_engaged(self) -> bool:
-        """Whether the client has work to do between calls: a watch, a lease or an unfinished request."""
-        return bool(self.watches) or self.keeps_alive
+        """Whether the client has work to do between calls: a watch, a lease, an unfinished request or a report."""
+        return bool(self.watches) or self.keeps_alive or self.local_refusals.is_pending
 
     @property
     def holds_locks(self) -> bool:

@@ -10,7 +10,7 @@ from holdfast.protocol.messages import LOCAL_REFUSALS_MAX, Msg
 from .runtime import Runtime
 
 REPORT_GAP_MS: Final = 1000.0
-"""The shortest time between two reports."""
+"""The shortest time between two reports, apart from the last one of a client that closes."""
 
 
 class LocalRefusals:
@@ -27,12 +27,28 @@ class LocalRefusals:
         self._counts[cause] = min(self._counts.get(cause, 0) + 1, LOCAL_REFUSALS_MAX)
         self.report(runtime)
 
+    @property
+    def is_pending(self) -> bool:
+        """Whether there are counts that the router would accept."""
+        return self.is_accepted and bool(self._counts)
+
     def report(self, runtime: Runtime) -> None:
-        """Send the counts, unless they have to wait for the end of the gap or for a router that accepts them."""
-        if self._counts and self.is_accepted and runtime.connected and not self._is_pausing:
-            counts, self._counts, self._is_pausing = self._counts, {}, True
-            runtime.driver.send(Msg.REJECTED, 0, 0, encode(counts))
+        """Send the counts, unless they have to wait for the end of the gap or for a router that accepts them.
+
+        The transport sends the last report of a client that is closing, and waits until it is written.
+        """
+        if not self._is_pausing and not runtime.closing and self.send(runtime):
+            self._is_pausing = True
             runtime.after(REPORT_GAP_MS, lambda: self._resume(runtime))
+
+    def send(self, runtime: Runtime) -> bool:
+        """Send the counts without waiting for the end of the gap. Return whether a report was sent."""
+        if not (self.is_pending and runtime.connected):
+            return False
+        counts, self._counts = self._counts, {}
+        runtime.driver.send(Msg.REJECTED, 0, 0, encode(counts))
+        runtime.driver.flush_soon()
+        return True
 
     def _resume(self, runtime: Runtime) -> None:
         self._is_pausing = False
