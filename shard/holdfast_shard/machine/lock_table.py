@@ -464,7 +464,12 @@ class LockTable(LeaseTable):
         lease.detach(waiter)
 
     def note_failed_wait(self, waiter: Waiter, reason: int) -> None:
-        """Count a wait that ends without a grant. Once its time is over, it is a timeout whatever removes it."""
+        """Count a wait that ends without a grant. Once its time is over, it is a timeout whatever removes it.
+
+        A claim that waits for an offer is not counted: it is an idle worker, and has not found any lock held.
+        """
+        if waiter.lock.slot == POOLS and not waiter.lock.name.startswith("\n") and reason != REFUSED:
+            return
         if not waiter.patient and reason == TIMED_OUT:
             kind = FOUND_BUSY
         elif waiter.patient and waiter.until <= min(self.clock, waiter.lease.deadline):

@@ -5,7 +5,7 @@ from __future__ import annotations
 import msgspec
 import pytest
 
-from holdfast.protocol.frames import Kind, Status, encode
+from holdfast.protocol.frames import Kind, Options, Status, encode
 from holdfast.protocol.levels import COORDINATING
 from holdfast.protocol.usage import FAILURES, Failures, GroupUsage
 from holdfast_shard.machine import acquire
@@ -29,8 +29,19 @@ def test_timeout_counts_as_a_wait_of_its_tenant_and_survives_a_restart(cluster: 
     assert cluster.machine.failure_counts(1) == {"timeouts": 1}
 
 
-def test_waiting_claim_that_times_out_is_a_timeout(cluster: Cluster, one: Client) -> None:
-    one.op(Kind.CLAIM, "q/", wait=100)
+def test_idle_claim_that_waits_for_an_offer_is_no_failure(cluster: Cluster, one: Client, two: Client) -> None:
+    assert one.op(Kind.CLAIM, "q/", wait=100).status == Status.QUEUED
+    two.run([Op(Kind.CLAIM, 1, "q/", ttl=10_000, wait=5000)])
+    cluster.pass_time(100)
+    assert cluster.machine.usage_of(1)[1] == 1
+    two.run([Op(Kind.CANCEL, 2, "q/", token=1)])
+    assert cluster.machine.usage_of(1)[1] == 0
+    assert failures(cluster) == ({}, 0, 0)
+
+
+def test_claim_of_held_names_that_times_out_is_a_timeout(cluster: Cluster, one: Client) -> None:
+    one.acquire("q/a")
+    one.op(Kind.CLAIM, "q/", wait=100, options=Options(cursor="q/a"))
     cluster.pass_time(100)
     assert failures(cluster) == ({"timeouts": 1}, 1, 100)
 
@@ -84,3 +95,15 @@ def test_failures_below_level_5_are_neither_shown_nor_stored(cluster: Cluster, o
     assert failures(cluster) == ({}, 0, 0)
     busy = [int(name == "busy") for name in FAILURES]
     assert not any(encode(Failures(busy)) in chunk for chunk in cluster.machine.export())
+
+
+def test_restored_replica_continues_with_the_same_failures(cluster: Cluster, one: Client) -> None:
+    one.acquire("a")
+    one.acquire("a")
+    one.acquire("a", wait=300)
+    one.acquire("a", wait=900)
+    cluster.pass_time(300)
+    cluster.restart()
+    cluster.pass_time(600)
+    cluster.restart()
+    assert failures(cluster) == ({"timeouts": 2, "busy": 1}, 2, 1200)
