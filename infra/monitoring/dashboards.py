@@ -1,7 +1,7 @@
-"""Generates the Grafana dashboards: ``python infra/monitoring/dashboards.py [DIRECTORY]``.
+"""Generates the Grafana dashboards: ``python infra/monitoring/dashboards.py [DIRECTORY [TENANT_DIRECTORY]]``.
 
 Edit this script instead of the JSON files. The operator's dashboards depend on the recording rules in ``rules.yaml``.
-The dashboard for tenants is written to the folder ``tenant`` next to DIRECTORY, and needs no rules.
+The dashboard for tenants needs no rules. It is written to TENANT_DIRECTORY, and skipped if only DIRECTORY is given.
 """
 
 from __future__ import annotations
@@ -609,12 +609,13 @@ def write(file: Path, board: Json) -> None:
     file.write_text(json.dumps(board, indent=2) + "\n")
 
 
-def main(directory: Path) -> None:
+def main(directory: Path, tenant_directory: Path | None = None) -> None:
     tenants, groups = in_namespace("holdfast_tenant_quota"), in_namespace("holdfast_group_led")
     own = dashboard(
         "usage", counted_once(OWN_ROWS), variable("tenant", tenants, several=True), found_by="holdfast_tenant_quota"
     )
-    write(directory.resolve().with_name("tenant") / "dashboard.json", own)
+    if tenant_directory is not None:
+        write(tenant_directory / "dashboard.json", own)
     for name, rows, variables in (
         ("service", SERVICE_ROWS, []),
         ("tenant", TENANT_ROWS, [variable("tenant", tenants, several=True)]),
@@ -626,4 +627,4 @@ def main(directory: Path) -> None:
 
 
 if __name__ == "__main__":
-    main(Path(sys.argv[1]) if sys.argv[1:] else Path(__file__).with_name("dashboards"))
+    main(*map(Path, sys.argv[1:] or (Path(__file__).with_name(name) for name in ("dashboards", "tenant"))))

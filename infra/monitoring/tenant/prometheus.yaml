@@ -6,7 +6,7 @@ scrape_configs:
   - job_name: holdfast-tenant
     scheme: https
     authorization: {credentials_file: holdfast-key}
-    # If the routers require a client certificate, add cert_file and key_file.
+    # If the routers require a client certificate, add "cert_file: tenant.pem, key_file: tenant-key.pem".
     tls_config: {ca_file: authority.pem}
     # Every router returns the figures of the whole cluster, so the load balancer's address is enough. If you list
     # several routers, use "max without (instance)" in your own queries, as the dashboard does.

@@ -121,11 +121,16 @@ def test_each_alert_has_runbook_and_fault_test() -> None:
 
 
 def test_committed_dashboards_match_generator_output(tmp_path: Path) -> None:
-    output_of(sys.executable, MONITORING / "dashboards.py", tmp_path / "dashboards")
+    output_of(sys.executable, MONITORING / "dashboards.py", tmp_path / "dashboards", tmp_path / "tenant")
     written, kept = (
         {file.relative_to(each): file.read_text() for file in each.rglob("*.json")} for each in (tmp_path, MONITORING)
     )
     assert written == kept, "run python infra/monitoring/dashboards.py"
+
+
+def test_generator_writes_nothing_outside_the_given_directory(tmp_path: Path) -> None:
+    output_of(sys.executable, MONITORING / "dashboards.py", tmp_path / "out")
+    assert {file.parent for file in tmp_path.rglob("*.json")} == {tmp_path / "out"}
 
 
 def test_documented_dashboard_panels_exist() -> None:
