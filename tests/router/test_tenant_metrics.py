@@ -2,7 +2,6 @@
 
 import asyncio
 import contextlib
-import os
 import re
 from uuid import uuid4
 
@@ -11,11 +10,13 @@ import pytest
 
 import holdfast
 import holdfast.admin
+import holdfast.sync
 from holdfast.errors import Forbidden, LockTimeout, Unavailable
+from holdfast.protocol.levels import NEWEST
 from holdfast_router import tenant_metrics
 from tests.router.routers import OTHER, PREFIXED, Node
 from tests.support.polling import until
-from tests.system.integration.running import HOLDFAST
+from tests.system.integration.running import HOLDFAST, environment_in
 
 
 @pytest.fixture(scope="module")
@@ -185,7 +186,7 @@ async def test_operations_that_a_client_or_agent_forbids_itself_are_counted(shop
     async with contextlib.AsyncExitStack() as stack, asyncio.timeout(60):
         if through_agent:
             agent = await asyncio.create_subprocess_exec(
-                HOLDFAST, "agent", "--listen", str(socket), env={**os.environ, "HOLDFAST_URL": url}
+                HOLDFAST, "agent", "--listen", str(socket), env={**environment_in(tmp_path), "HOLDFAST_URL": url}
             )
             stack.push_async_callback(agent.wait)
             stack.callback(agent.terminate)
@@ -201,3 +202,29 @@ async def test_operations_that_a_client_or_agent_forbids_itself_are_counted(shop
         while (usage := await shop.usage()).refusals["forbidden"] < 3:
             await asyncio.sleep(0.1)
     assert (usage.refusals["forbidden"], usage.timeouts) == (3, 1)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("closes", [False, True])
+async def test_forbidden_operations_of_a_blocking_client_are_counted_when_it_closes_or_idles(shop, closes):
+    made = await shop.operator.create_key(shop.id, prefix="jobs/")
+    url = f"holdfast://{shop.routers[0].address}"
+    client = await asyncio.to_thread(holdfast.sync.connect, url, made.api_key, timeout=20)
+    try:
+        for _ in range(5):
+            with pytest.raises(Forbidden):
+                await asyncio.to_thread(client.lock("other").acquire)
+        if closes:
+            await asyncio.to_thread(client.close)
+        async with asyncio.timeout(30):
+            while (await shop.usage()).refusals["forbidden"] != 5:
+                await asyncio.sleep(0.1)
+    finally:
+        await asyncio.to_thread(client.close)
+
+
+@pytest.mark.long
+async def test_usage_below_level_5_marks_the_uncounted_figures_as_partial(shop, monkeypatch):
+    assert (await shop.usage()).partial == []
+    monkeypatch.setattr("holdfast_router.admin.usage.HARDENED", NEWEST + 1)
+    assert (await shop.usage()).partial == ["timeouts", "failed", "wait"]

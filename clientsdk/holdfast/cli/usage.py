@@ -25,7 +25,10 @@ def usage(
     """
     found = collect(lambda admin: admin.usage(tenant))
     if partial := list(dict.fromkeys(name for each in found for name in each.partial)):
-        note(f"warning: a router or node has not reported, so these figures may be too low: {', '.join(partial)}")
+        why = "a router or node has not reported"
+        if "timeouts" in partial:
+            why = "the cluster is below level 5" + (f" and {why}" if {"reads", "handover"} & set(partial) else "")
+        note(f"warning: {why}, so these figures may be too low: {', '.join(partial)}")
     if as_json:
         print_json(found)
         return Exit.OK

@@ -677,7 +677,7 @@ class TenantUsage(Struct, frozen=True):
     wait), ``cancelled``, ``refused`` (by a quota when its turn came) or ``lease_ended``."""
     partial: list[str] = []
     """The figures that may be too low: ``reads``, ``rate`` and ``refusals`` if a router has failed or has not reported,
-    and ``handover`` if a node has not responded."""
+    ``handover`` if a node has not responded, and ``timeouts``, ``failed`` and ``wait`` below level 5."""
 
 
 class UsageList(Struct, frozen=True):

@@ -13,7 +13,7 @@ import msgspec
 from holdfast.protocol.administration import AddressUse, KeyUsage, Percentiles, QuotaUse, TenantUsage
 from holdfast.protocol.errors import Conflict, HoldfastError, Unavailable
 from holdfast.protocol.frames import DURATION_BUCKETS, Kind, Reason, Totals
-from holdfast.protocol.levels import COORDINATING
+from holdfast.protocol.levels import COORDINATING, HARDENED
 from holdfast.protocol.messages import GroupRole
 from holdfast.protocol.tenants import KeyRole, Principal, Tenant
 from holdfast.protocol.usage import (
@@ -39,6 +39,7 @@ from ..peers import Gathered, Peers, Query
 TOTALS_BOUNDS_MS: Final = [float(2**n) for n in range(DURATION_BUCKETS - 1)]
 _HANDOVER_BOUNDS_MS: Final = [1000 * bound for bound in BOUNDS_S]
 _FROM_ROUTERS: Final = ("reads", "rate", "refusals")
+_FROM_LEVEL_5: Final = ("timeouts", "failed", "wait")
 
 Handovers = Callable[[Sequence[int]], Awaitable[tuple[dict[int, list[list[int]]], bool]]]
 T = TypeVar("T")
@@ -109,6 +110,8 @@ class UsageAdmin:
             self._handovers(numbers),
         )
         partial = [*(() if _have_reported(routers) else _FROM_ROUTERS), *(() if has_all_nodes else ("handover",))]
+        if any(role.level < HARDENED for role in self._roles()):
+            partial += _FROM_LEVEL_5
         return [
             _tenant_usage(tenant, reported[at], [group[at] for group in groups], handovers[tenant.number], partial)
             for at, tenant in enumerate(tenants)
