@@ -205,12 +205,16 @@ export class Holdfast {
     const retries = new Retries(free + patienceMs)
     let [resumable, key] = [true, await randomKey()]
     // A recipe's request must be repeated unchanged, wait included, for as long as it may have been carried out.
-    for (let least = 0, unchanged; ; ) {
+    for (let least = 0, unchanged, late; ; ) {
       const wait = unchanged ?? Math.ceil(Math.min(Math.max(free - now(), least), ROUND_MS))
       const body = { ...fields, wait_ms: wait, resumable }
       const request = (signal) => send(path, body, signal, key)
-      const stream = new Stream(request, Kind === Lock ? undefined : recipeEvents(send, ttlMs))
-      const { event, data, error = this.#unheard() } = await stream.next(Math.min(wait + UNHEARD_MS, retries.end - now()))
+      const stream = late
+        ? resumed(send, late.lock_id, late.secret, ttlMs)
+        : new Stream(request, Kind === Lock ? undefined : recipeEvents(send, ttlMs))
+      let { event, data, error = this.#unheard() } = await stream.next(Math.min(wait + UNHEARD_MS, retries.end - now()))
+      if (late && event === 'kept') [event, data] = ['granted', { ...late, ...data }]
+      late = event === 'granted' && Kind !== Lock ? data : undefined
       if (event === 'granted' && (!data.secret || stream.sent + data.expires_in_ms - now() > ttlMs / 3)) {
         return new Kind(data, ttlMs, stream, send)
       }
@@ -219,7 +223,8 @@ export class Holdfast {
       else if (Kind !== Lock && !error.definite) unchanged = wait
       const hasWaited = error.code === 'lock-timeout' || (error.code === 'not-due' && now() - stream.sent > wait / 2)
       if (event === 'granted') {
-        // The grant took long. A copy of the request gets the same grant, with a fresh count of its time.
+        // The grant took long. A copy of the request gets the same grant, with a fresh count of its time. A copy of a
+        // recipe's request does not, so its grant is resumed.
         if (now() >= retries.end) throw new Error('the grant arrived too late for its TTL')
       } else if (error.status === 400 && resumable && error.message.includes('resumable')) {
         resumable = undefined // a router of release 0.4.0
@@ -278,6 +283,9 @@ async function call(send, path, body, key) {
   }
 }
 
+const resumed = (send, id, secret, ttlMs) =>
+  new Stream((signal) => send('/v1/hold/resume', { lock_id: id, secret, ttl_ms: ttlMs }, signal))
+
 /** Presents a recipe's grant as the events of a hold. A grant with a secret is then resumed like any other. Below
  * cluster level 5 it has none, and is renewed by requests. */
 function recipeEvents(send, ttlMs) {
@@ -285,6 +293,8 @@ function recipeEvents(send, ttlMs) {
     let sent = now()
     const fromArrival = (data) => ({ ...data, expires_in_ms: data.expires_in_ms - (now() - sent) })
     const grant = await (await request(signal)).json()
+    const renew = () => ((sent = now()), call(send, '/v1/renew', { lock_id: grant.lock_id, ttl_ms: ttlMs }))
+    if (!grant.secret && fromArrival(grant).expires_in_ms <= ttlMs / 3) Object.assign(grant, await renew())
     push({ event: 'granted', data: grant.secret ? grant : fromArrival(grant) })
     while (!grant.secret && !signal.aborted) {
       await new Promise((resolve) => {
@@ -293,8 +303,7 @@ function recipeEvents(send, ttlMs) {
         signal.addEventListener('abort', stop)
       })
       try {
-        sent = now()
-        push({ event: 'kept', data: fromArrival(await call(send, '/v1/renew', { lock_id: grant.lock_id, ttl_ms: ttlMs })) })
+        push({ event: 'kept', data: fromArrival(await renew()) })
       } catch (error) {
         if (error.status < 500 && error.status !== 429) throw error
       }
@@ -404,8 +413,7 @@ class Lock {
         due = Math.min(due, this.#stream.sent + withJitter(Math.min(this.#ttlMs / 20, 500)))
       } else if (this.#secret && now() >= due) {
         this.#stream.close()
-        const body = { lock_id: this.id, secret: this.#secret, ttl_ms: this.#ttlMs }
-        this.#stream = new Stream((signal) => this.#send('/v1/hold/resume', body, signal))
+        this.#stream = resumed(this.#send, this.id, this.#secret, this.#ttlMs)
         due = now() + Math.max(Math.min((this.#until - now()) / 2, UNHEARD_MS), ATTEMPT_MIN_MS)
       }
     }
@@ -459,7 +467,7 @@ class Leadership extends Lock {
 
   /** Replaces the value that observers see. */
   async proclaim(value) {
-    await call(this.#send, '/v1/proclaim', { lock_id: this.id, value }).catch((error) => {
+    await call(this.#send, '/v1/proclaim', { lock_id: this.id, value }, await randomKey()).catch((error) => {
       throw error.status === 409 ? new LockLost(this.name, error.code, error.detail) : error
     })
   }

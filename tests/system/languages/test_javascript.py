@@ -276,3 +276,18 @@ def test_package_has_types_for_all_methods_that_typescript_accepts(tmp_path):
     command = [TSC, "--strict", "--noEmit", "--module", "nodenext", "--target", "es2022", "program.mts"]
     checked = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=False)
     assert checked.returncode == 0, checked.stdout
+
+
+def test_job_whose_grant_arrives_late_in_its_ttl_is_renewed_and_runs(cluster):
+    program = """
+const realFetch = fetch
+let requests = 0
+globalThis.fetch = async (url, options) => {
+  const response = await realFetch(url, options)
+  if (url.endsWith('/v1/once') && ++requests === 1) await sleep(6100)
+  return response
+}
+const { ran } = await holdfast.once('late', { everyMs: 3e10, ttlMs: 9000, waitMs: 5000 }, (run) => run.check())
+assert.deepEqual([ran, requests], [true, 1])
+"""
+    run(program, cluster)
