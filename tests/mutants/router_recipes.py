@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from holdfast_router.operations import recipes
+from holdfast_shard.machine.request_ids import RequestIds
 
 from .mutant import Mutant, Promise, Selection, patch
 
@@ -17,6 +18,12 @@ MUTANTS = (
         Promise.WINDOW,
         patch(recipes._Start, "unrecorded", None),
         _caught_by("test_job_with_retry_runs_again_until_its_success_is_recorded"),
+    ),
+    Mutant(
+        "router recipe: a repeated offer is applied again",
+        Promise.ONCE,
+        patch(RequestIds, "note_change", lambda *_: None),
+        (Selection(("tests/shard/machine/test_late_copies.py",)),),
     ),
     Mutant(
         "router recipe: the key's role and prefix are ignored",

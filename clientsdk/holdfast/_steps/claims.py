@@ -19,7 +19,7 @@ from msgspec.structs import replace
 from holdfast._util.arguments import prefix_of
 from holdfast.core.claim import ClaimHold
 from holdfast.core.client import ClientCore
-from holdfast.core.finish import Record
+from holdfast.core.finish import Record, identified
 from holdfast.core.lease import GroupClient
 from holdfast.core.lock import WAITING, Hold
 from holdfast.errors import (
@@ -264,15 +264,17 @@ def _unpacked(names: tuple[str, ...]) -> list[str]:
     return names_of(names)
 
 
-async def offer(link: StepLink, names: tuple[str, ...]) -> int:
+async def offer(link: StepLink, names: tuple[str, ...], request: bytes = b"") -> int:
     """Offer the names, and return how many of them were not offered before."""
     checked = _unpacked(names)
     for name in checked:
         if not 1 <= len(prefixes_of(name)) <= DEPTH_MAX:
             raise InvalidName(f"an offered name must contain 1 to {DEPTH_MAX} separators ('/' or ':'), got {name!r}")
-    return sum(is_new for _, is_new, _ in await ask_each(link, Kind.MARK, checked, lease=int(MarkKind.OFFER)))
+    answers = await ask_each(link, Kind.MARK, checked, lease=int(MarkKind.OFFER), options=identified(request))
+    return sum(is_new for _, is_new, _ in answers)
 
 
-async def withdraw(link: StepLink, names: tuple[str, ...]) -> int:
+async def withdraw(link: StepLink, names: tuple[str, ...], request: bytes = b"") -> int:
     """Withdraw the offers of the names, and return how many of them had been offered."""
-    return sum(status == Status.OK for status, _, _ in await ask_each(link, Kind.WITHDRAW, _unpacked(names)))
+    answers = await ask_each(link, Kind.WITHDRAW, _unpacked(names), options=identified(request))
+    return sum(status == Status.OK for status, _, _ in answers)

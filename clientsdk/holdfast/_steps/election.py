@@ -82,9 +82,9 @@ class Campaigning(Recipe):
                 await link.pause(min(CAMPAIGN_PAUSE_S * link.core.rng.random(), limit.left_ms / 1000))
 
 
-async def proclaim(link: StepLink, name: str, token: int, value: bytes | str) -> bool:
+async def proclaim(link: StepLink, name: str, token: int, value: bytes | str, request: bytes = b"") -> bool:
     """Change the leader's value. Return False if ``token`` is no longer the leader's."""
-    options = Options(metadata=metadata_of(value))
+    options = Options(metadata=metadata_of(value), request=request)
     [(status, _, _)] = await ask_each(link, Kind.PROCLAIM, [name], token=token, options=options)
     return status == Status.OK
 

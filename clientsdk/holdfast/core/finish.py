@@ -11,7 +11,7 @@ from math import ceil
 from typing import Any, NamedTuple
 
 from holdfast.errors import HoldfastError, LockLost, OutcomeUnknown, Rejected
-from holdfast.protocol.frames import Kind, MarkKind, Reason, Status
+from holdfast.protocol.frames import Kind, MarkKind, Options, Reason, Status
 from holdfast.protocol.levels import HARDENED
 from holdfast.protocol.limits import MARK_TTL_MS_MAX
 
@@ -32,6 +32,11 @@ def mark_ttl_ms(needed_ms: int) -> int:
     return ttl_ms if needed_ms and ttl_ms <= MARK_TTL_MS_MAX else 0
 
 
+def identified(request: bytes) -> Options | None:
+    """Return the options of a change that has this request id, or None if the id is empty."""
+    return Options(request=request) if request else None
+
+
 class Record(NamedTuple):
     """The change to a lock name's mark (its offer or window) that records the work as done."""
 
@@ -49,6 +54,8 @@ class Work(NamedTuple):
     """The time after which the operations are no longer retried."""
     lease: Lease | None = None
     """The grant's lease, if this client acquired it. The group can then report why the grant was lost."""
+    request: bytes = b""
+    """The request id, by which a group at level 5 recognizes a retry through another client."""
 
 
 class Finish:
@@ -67,7 +74,7 @@ class Finish:
         self, core: ClientCore, work: Work, record: Record, waiter: Waiter, trace: TraceContext | None, *, patient: bool
     ) -> None:
         self._core = core
-        self._name, self._token, self._until_ms, self._lease = work
+        self._name, self._token, self._until_ms, self._lease, self._request = work
         self._record = record
         self._waiter = waiter
         self._trace = trace
@@ -88,8 +95,9 @@ class Finish:
             batch = group.writes.call(self, Kind.RELEASE.value, self._name, 0, self._token)
         elif group.level >= HARDENED:
             batch = group.writes.call(
-                self, Kind.FINISH.value, self._name, record.kind.value, self._token, record.ttl_ms, record.value
-            )
+                self, Kind.FINISH.value, self._name, record.kind.value, self._token, record.ttl_ms, record.value,
+                identified(self._request),
+            )  # fmt: skip
         elif record.kind == MarkKind.OFFER:
             batch = group.writes.call(self, Kind.WITHDRAW.value, self._name, 0, self._token)
         else:

@@ -23,7 +23,8 @@ REQUEST_ID_MS: Final = 600_000
 """How long a group remembers an acquire's request id after the hold has ended, or after the acquire has stolen a
 lock."""
 REQUEST_IDS_MAX: Final = 4096
-"""The most request ids that a group remembers per tenant. Acquires that steal a lock are counted separately."""
+"""The most request ids that a group remembers per tenant. Steals, other acquires and changes are counted
+separately."""
 REQUEST_ID_BYTES: Final = 16
 
 TTL_MS_MIN: Final = 100

@@ -46,10 +46,12 @@ class OnceResponse(_message.Message):
     def __init__(self, grant: _Optional[_Union[_types_pb2.Grant, _Mapping]] = ..., window: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., receipt: _Optional[str] = ...) -> None: ...
 
 class OfferRequest(_message.Message):
-    __slots__ = ("names",)
+    __slots__ = ("names", "request_id")
     NAMES_FIELD_NUMBER: _ClassVar[int]
+    REQUEST_ID_FIELD_NUMBER: _ClassVar[int]
     names: _containers.RepeatedScalarFieldContainer[str]
-    def __init__(self, names: _Optional[_Iterable[str]] = ...) -> None: ...
+    request_id: str
+    def __init__(self, names: _Optional[_Iterable[str]] = ..., request_id: _Optional[str] = ...) -> None: ...
 
 class OfferResponse(_message.Message):
     __slots__ = ("count",)
@@ -58,10 +60,12 @@ class OfferResponse(_message.Message):
     def __init__(self, count: _Optional[int] = ...) -> None: ...
 
 class WithdrawRequest(_message.Message):
-    __slots__ = ("names",)
+    __slots__ = ("names", "request_id")
     NAMES_FIELD_NUMBER: _ClassVar[int]
+    REQUEST_ID_FIELD_NUMBER: _ClassVar[int]
     names: _containers.RepeatedScalarFieldContainer[str]
-    def __init__(self, names: _Optional[_Iterable[str]] = ...) -> None: ...
+    request_id: str
+    def __init__(self, names: _Optional[_Iterable[str]] = ..., request_id: _Optional[str] = ...) -> None: ...
 
 class WithdrawResponse(_message.Message):
     __slots__ = ("count",)
@@ -94,10 +98,12 @@ class ClaimResponse(_message.Message):
     def __init__(self, grant: _Optional[_Union[_types_pb2.Grant, _Mapping]] = ..., receipt: _Optional[str] = ...) -> None: ...
 
 class DoneRequest(_message.Message):
-    __slots__ = ("receipt",)
+    __slots__ = ("receipt", "request_id")
     RECEIPT_FIELD_NUMBER: _ClassVar[int]
+    REQUEST_ID_FIELD_NUMBER: _ClassVar[int]
     receipt: str
-    def __init__(self, receipt: _Optional[str] = ...) -> None: ...
+    request_id: str
+    def __init__(self, receipt: _Optional[str] = ..., request_id: _Optional[str] = ...) -> None: ...
 
 class DoneResponse(_message.Message):
     __slots__ = ()
@@ -124,12 +130,14 @@ class CampaignResponse(_message.Message):
     def __init__(self, grant: _Optional[_Union[_types_pb2.Grant, _Mapping]] = ...) -> None: ...
 
 class ProclaimRequest(_message.Message):
-    __slots__ = ("grant", "value")
+    __slots__ = ("grant", "value", "request_id")
     GRANT_FIELD_NUMBER: _ClassVar[int]
     VALUE_FIELD_NUMBER: _ClassVar[int]
+    REQUEST_ID_FIELD_NUMBER: _ClassVar[int]
     grant: _types_pb2.GrantRef
     value: str
-    def __init__(self, grant: _Optional[_Union[_types_pb2.GrantRef, _Mapping]] = ..., value: _Optional[str] = ...) -> None: ...
+    request_id: str
+    def __init__(self, grant: _Optional[_Union[_types_pb2.GrantRef, _Mapping]] = ..., value: _Optional[str] = ..., request_id: _Optional[str] = ...) -> None: ...
 
 class ProclaimResponse(_message.Message):
     __slots__ = ()

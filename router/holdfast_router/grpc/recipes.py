@@ -44,17 +44,19 @@ class RecipeService:
             op.Once, name=message.name, timezone=message.timezone, retry=message.retry, metadata=message.metadata,
             **_durations(message, "every", "offset", "tolerance", "ttl", "wait"),
         )  # fmt: skip
-        run = await self._operations.once(replace(caller, request=request_of(caller, message.request_id)), asked)
+        run = await self._operations.once(_identified(caller, message), asked)
         window = Timestamp()
         window.FromMilliseconds(run.window_ms)
         return pb.OnceResponse(grant=grant_of(run), window=window, receipt=run.receipt)
 
     async def offer(self, caller: Caller, message: pb.OfferRequest) -> pb.OfferResponse:
-        offered = await self._operations.offer(caller, checked(op.Offer, names=list(message.names)))
+        asked = checked(op.Offer, names=list(message.names))
+        offered = await self._operations.offer(_identified(caller, message), asked)
         return pb.OfferResponse(count=offered.count)
 
     async def withdraw(self, caller: Caller, message: pb.WithdrawRequest) -> pb.WithdrawResponse:
-        withdrawn = await self._operations.withdraw(caller, checked(op.Withdraw, names=list(message.names)))
+        asked = checked(op.Withdraw, names=list(message.names))
+        withdrawn = await self._operations.withdraw(_identified(caller, message), asked)
         return pb.WithdrawResponse(count=withdrawn.count)
 
     async def claim(self, caller: Caller, message: pb.ClaimRequest) -> pb.ClaimResponse:
@@ -66,18 +68,17 @@ class RecipeService:
         return pb.ClaimResponse(grant=grant_of(claimed), receipt=claimed.receipt)
 
     async def done(self, caller: Caller, message: pb.DoneRequest) -> pb.DoneResponse:
-        await self._operations.finish(caller, checked(op.Finish, receipt=message.receipt))
+        await self._operations.finish(_identified(caller, message), checked(op.Finish, receipt=message.receipt))
         return pb.DoneResponse()
 
     async def campaign(self, caller: Caller, message: pb.CampaignRequest) -> pb.CampaignResponse:
         asked = checked(op.Campaign, name=message.name, value=message.value, **_durations(message, "ttl", "wait"))
-        named = replace(caller, request=request_of(caller, message.request_id))
-        return pb.CampaignResponse(grant=grant_of(await self._operations.campaign(named, asked)))
+        return pb.CampaignResponse(grant=grant_of(await self._operations.campaign(_identified(caller, message), asked)))
 
     async def proclaim(self, caller: Caller, message: pb.ProclaimRequest) -> pb.ProclaimResponse:
         grant = message.grant
         asked = checked(op.Proclaim, name=grant.name, token=grant.token, lock_id=grant.lock_id, value=message.value)
-        await self._operations.proclaim(caller, asked)
+        await self._operations.proclaim(_identified(caller, message), asked)
         return pb.ProclaimResponse()
 
     async def get_election(self, caller: Caller, message: pb.GetElectionRequest) -> pb.GetElectionResponse:
@@ -93,6 +94,10 @@ class RecipeService:
         asked = checked(op.PassGate, name=message.name, token=message.token, **_durations(message, "keep"))
         await self._operations.gate(caller, asked)
         return pb.PassGateResponse()
+
+
+def _identified(caller: Caller, message: Any) -> Caller:
+    return replace(caller, request=request_of(caller, message.request_id))
 
 
 def _durations(message: Any, *fields: str) -> dict[str, int | None]:

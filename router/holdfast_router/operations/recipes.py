@@ -211,7 +211,7 @@ class RecipeOperations:
                 return await self._locks.release(caller, release)
             except NotHeld:
                 raise LockLost(receipt.name, receipt.token, Reason.EXPIRED, "its window stays used") from None
-        work = Work(receipt.name, receipt.token, link.core.clock() + TIMEOUT_MS)
+        work = Work(receipt.name, receipt.token, link.core.clock() + TIMEOUT_MS, request=caller.request)
         record, waiter = Record(receipt.kind, receipt.value, receipt.ttl_ms), link.waiter()
         link.core.check_open()
         Finish(link.core, work, record, waiter, link.trace, patient=False)
@@ -225,16 +225,16 @@ class RecipeOperations:
 
     async def offer(self, caller: Caller, asked: op.Offer) -> op.Counted:
         link = self._link_for(caller, KeyRole.LOCKS, *asked.names)
-        return op.Counted(count=await claims.offer(link, tuple(asked.names)))
+        return op.Counted(count=await claims.offer(link, tuple(asked.names), caller.request))
 
     async def withdraw(self, caller: Caller, asked: op.Withdraw) -> op.Counted:
         link = self._link_for(caller, KeyRole.LOCKS, *asked.names)
-        return op.Counted(count=await claims.withdraw(link, tuple(asked.names)))
+        return op.Counted(count=await claims.withdraw(link, tuple(asked.names), caller.request))
 
     async def proclaim(self, caller: Caller, asked: op.Proclaim) -> Done:
         """Change the leader's value. Raises ``LockLost`` if the grant has ended or is being revoked."""
         name, token = self._locks.named(caller, Release(name=asked.name, token=asked.token, lock_id=asked.lock_id))
-        if not await election.proclaim(_Link(self._core_of(caller.tenant)), name, token, asked.value):
+        if not await election.proclaim(_Link(self._core_of(caller.tenant)), name, token, asked.value, caller.request):
             error = LockLost(name, token, Reason.EXPIRED, election.DEPOSED)
             error.definite = True  # The request itself changed nothing.
             raise error

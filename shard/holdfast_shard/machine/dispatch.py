@@ -8,6 +8,8 @@ from __future__ import annotations
 
 from typing import Any, Final
 
+from msgspec.structs import replace
+
 from holdfast.protocol.frames import (
     EACH_CALLER,
     PROCESS_SHIFT,
@@ -36,6 +38,7 @@ from .marks import Marks
 from .release import Release
 from .responses import (
     ASK_AGAIN,
+    NOT_HELD,
     OK,
     PLAIN_OPTIONS,
     invalid,
@@ -78,6 +81,8 @@ _READS_CROWDS: Final = frozenset((_ACQUIRE, _FORCE, _SETTLE, _MARK))
 _OVERWRITING: Final = frozenset((_MARK, _WITHDRAW, _UNMARK, _FORCE))
 """The operation kinds whose order matters. If a batch has several of them for one lock name, they must take effect in
 batch order."""
+_CHANGES: Final = frozenset((_MARK, _WITHDRAW, _PROCLAIM, _FINISH))
+"""The operation kinds, other than ACQUIRE, whose request ids the group remembers."""
 _NUMBERED: Final = 1 << PROCESS_SHIFT
 """The lowest value in the token column of an ACQUIRE that includes a process number."""
 _QUOTA_FULL: Final = (int(Status.QUOTA_HELD), int(Status.QUOTA_WAITERS))
@@ -215,6 +220,8 @@ class Dispatcher:
             return self._release.settle(
                 client, slot, name, token, held_ms=ttl, reliance=lease, metadata=options.metadata, caller=caller
             )
+        if options.request and kind in _CHANGES and self._lock_table.level >= HARDENED:
+            return self._change_once(kind, client, seq, slot, name, lease, token, ttl, wait, options)
         if kind == _PROCLAIM:
             return self._leases.proclaim(client, slot, name, token, options)
         if kind == _SEAL:
@@ -229,6 +236,21 @@ class Dispatcher:
             return self._marks.unmark(client, slot, name)
         assert kind == _FINISH, "every kind in _FIRST_LEVEL has a handler"
         return self._marks.finish(client, slot, name, token, mark_kind=lease, window=wait, ttl=ttl)
+
+    def _change_once(
+        self, kind: int, client: Client, seq: int, slot: int, name: str, lease: int, token: int, ttl: int, wait: int,
+        options: Options,
+    ) -> Answer:  # fmt: skip
+        """Apply a change that has a request id, or return the response that an earlier copy of it got."""
+        request_ids, clock = client.tenant.request_ids, self._lock_table.clock
+        subject = f"\n{kind} {token} {name}"
+        past = request_ids.find(options.request, subject, clock)
+        if past is not None and past.status is not None:
+            return (past.status, past.token, 0, None)
+        answer = self._dispatch(kind, client, seq, slot, name, lease, token, ttl, wait, replace(options, request=b""))
+        if answer[0] == OK or answer[0] == NOT_HELD[0]:
+            request_ids.note_change(options.request, subject, clock, answer[0], answer[1])
+        return answer
 
     def _apply_strained(
         self, kind: int, client: Client, seq: int, slot: int, name: str, lease: int, token: int, ttl: int, wait: int,

@@ -19,18 +19,21 @@ class PastRequest(NamedTuple):
     has_robbed: bool
     """Whether an attempt of the request has already stolen the lock from a holder."""
     token: int
-    """The token of the request's hold if that hold has ended, otherwise 0."""
+    """The token of the request's hold if that hold has ended, otherwise 0. For a change, the token of its response."""
+    status: int | None = None
+    """The status of the response to a change, such as an offer. It is None for an acquire."""
 
 
 class RequestIds:
-    """The recent request ids of one tenant. The ids of requests that stole a lock are stored separately, so that
-    ordinary requests cannot evict them."""
+    """The recent request ids of one tenant. Steals, other acquires and changes are stored separately, so that they
+    cannot evict each other."""
 
-    __slots__ = ("_others", "_steals")
+    __slots__ = ("_changes", "_others", "_steals")
 
     def __init__(self) -> None:
         self._steals: OrderedDict[bytes, PastRequest] = OrderedDict()
         self._others: OrderedDict[bytes, PastRequest] = OrderedDict()
+        self._changes: OrderedDict[bytes, PastRequest] = OrderedDict()
 
     def find(self, request: bytes, name: str, clock: int) -> PastRequest | None:
         return self._find(_key(request, name), clock)
@@ -45,20 +48,25 @@ class RequestIds:
         past = self._find(key, clock) or PastRequest(key, clock, False, False, 0)
         self.add(PastRequest(key, clock, past.is_steal, past.has_robbed, token))
 
+    def note_change(self, request: bytes, subject: str, clock: int, status: int, token: int) -> None:
+        """Record the response to a change. ``subject`` must not be a valid lock name."""
+        self.add(PastRequest(_key(request, subject), clock, False, False, token, status))
+
     def add(self, past: PastRequest) -> None:
         self._steals.pop(past.key, None)
         self._others.pop(past.key, None)
-        records = self._steals if past.is_steal else self._others
+        self._changes.pop(past.key, None)
+        records = self._changes if past.status is not None else self._steals if past.is_steal else self._others
         records[past.key] = past
         if len(records) > limits.REQUEST_IDS_MAX:
             records.popitem(last=False)
 
     def records(self) -> list[PastRequest]:
         """Return all records in an order from which :meth:`add` rebuilds the same state."""
-        return [*self._steals.values(), *self._others.values()]
+        return [*self._steals.values(), *self._others.values(), *self._changes.values()]
 
     def _find(self, key: bytes, clock: int) -> PastRequest | None:
-        past = self._steals.get(key) or self._others.get(key)
+        past = self._steals.get(key) or self._others.get(key) or self._changes.get(key)
         return past if past is not None and clock < past.when + limits.REQUEST_ID_MS else None
 
 

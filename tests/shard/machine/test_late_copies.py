@@ -4,7 +4,7 @@ import msgspec
 import pytest
 
 from holdfast.protocol import limits
-from holdfast.protocol.frames import SDK_HELD, HoldsView, Kind, Options, Status
+from holdfast.protocol.frames import SDK_HELD, HoldsView, Kind, MarkKind, Options, Status
 
 REQUEST, SESSION = b"r" * 16, b"s" * 16
 FIRST, SECOND = SESSION + b"1" * 8, SESSION + b"2" * 8
@@ -53,6 +53,19 @@ def test_request_id_is_remembered_for_each_lock_for_ten_minutes(cluster, one):
     assert one.acquire("a", request=REQUEST).status == Status.NOT_HELD
     cluster.pass_time(1)
     assert one.acquire("a", request=REQUEST).status == Status.OK
+
+
+def test_duplicate_offer_after_a_restart_has_no_effect_and_offers_evict_no_acquire(cluster, one, two, monkeypatch):
+    monkeypatch.setattr(limits, "REQUEST_IDS_MAX", 2)
+    offer = {"lease": int(MarkKind.OFFER), "options": Options(request=REQUEST)}
+    one.release("a/1", one.acquire("a/1", request=REQUEST).token)
+    for name in ("a/3", "a/2", "a/1"):
+        one.op(Kind.MARK, name, **offer)
+    one.op(Kind.WITHDRAW, "a/1")
+    cluster.restart()
+    assert two.op(Kind.MARK, "a/1", **offer).token == 1
+    assert not two.view("a/1").marks
+    assert two.acquire("a/1", request=REQUEST).status == Status.NOT_HELD
 
 
 def test_request_id_is_evicted_only_by_requests_of_the_same_tenant_and_kind(cluster, one, monkeypatch):

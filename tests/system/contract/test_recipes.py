@@ -257,6 +257,22 @@ async def test_repeated_request_gets_the_same_grant(call, name, recipe, fields):
     assert (await call(recipe, name=name, request_id=name, **fields))["token"] == first["token"]
 
 
+async def test_repeated_changes_have_no_further_effect(call, name):
+    offer = {"names": [f"{name}/1"], "request_id": f"{name}offer"}
+    withdrawal = offer | {"request_id": f"{name}withdraw"}
+    await call("withdraw", **withdrawal)
+    await call("offer", **offer)
+    assert (await call("withdraw", **withdrawal))["count"] == 0
+    claim = await call("claim", prefix=f"{name}/")
+    for value in "aba":
+        await call("proclaim", lock_id=claim["lock_id"], value=value, request_id=name + value)
+    assert (await call("election", name=claim["name"]))["leader"]["value"] == "b"
+    for _ in range(2):
+        await call("done", receipt=claim["receipt"], request_id=name)
+    assert (await call("offer", **offer))["count"] == 1
+    await refused("lock-timeout", call("claim", prefix=f"{name}/"))
+
+
 @pytest.mark.long
 @pytest.mark.parametrize("recipe", ["campaign", "once", "claim"])
 async def test_caller_that_leaves_while_waiting_gets_no_lock(connect, operator, name, recipe):
