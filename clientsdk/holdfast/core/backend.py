@@ -119,7 +119,7 @@ class BackendHold(Protocol):
     def acquire(self, waiter: Waiter, listener: Listener | None) -> None:
         """Request the lock. The waiter completes when the lock is held, or fails if it cannot be acquired."""
 
-    def listen(self, listener: Listener) -> None:
+    def listen(self, listener: Listener) -> object:
         """Replace the listener that was passed to :meth:`acquire`."""
 
     def limit_silence(self, max_hold_ms: int) -> None:

@@ -123,9 +123,10 @@ class Grant(AbstractHold):
     def listener(self) -> Listener | None:
         return self._listener
 
-    def listen(self, listener: Listener) -> None:
-        """Replace the listener that was passed with the acquire."""
-        self._listener = listener
+    def listen(self, listener: Listener) -> Listener | None:
+        """Replace the listener that was passed with the acquire, and return the old one (see :meth:`_leave`)."""
+        old, self._listener = self._listener, listener
+        return old
 
     @property
     def is_kept(self) -> bool:
@@ -166,8 +167,7 @@ class Grant(AbstractHold):
         self._notify_loss(reason, text)
 
     def _notify_loss(self, reason: Reason, text: str) -> None:
-        listener = self._listener
-        self._leave()
+        listener = self._leave()
         if listener is not None:
             listener.hold_lost(reason, text)
 
@@ -188,9 +188,15 @@ class Grant(AbstractHold):
             self.group.hand_over(self.name, self.token)
         self.leave_to_its_caller()
 
-    def _leave(self) -> None:
-        self._listener = None
+    def _leave(self) -> Listener | None:
+        """Leave the lease, and remove and return the listener.
+
+        The hold may have the last reference to a dropped lock object, and freeing that can run any code, in any thread.
+        Returning it makes compiled code free it only after the attribute has changed (ADR 7).
+        """
+        listener, self._listener = self._listener, None
         self._leave_lease()
+        return listener
 
     def _leave_lease(self) -> None:
         lease, self.lease = self.lease, None

@@ -24,6 +24,7 @@ ALIKE = (
     "tests/protocol/test_turn.py",
     *(f"tests/shard/node/test_{name}.py" for name in ("engine_loop", "peers", "ticks")),
     *(f"tests/sdk/test_{name}.py" for name in ("arguments", "blocks", "locks", "shared_objects", "telemetry")),
+    "tests/sdk/core/test_listeners.py",
     "tests/agent/test_telemetry.py",
     *(f"tests/router/admission/test_{name}.py" for name in ("bucket", "rate_limiter")),
     *(f"tests/router/dispatch/test_{name}.py" for name in ("circuit_breaker", "group_dispatch", "fair_queue")),
