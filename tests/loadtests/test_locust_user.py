@@ -193,6 +193,28 @@ def test_router_that_dies_while_users_wait_fails_the_run_on_all_interfaces(clust
     assert [name for _, name in rows if "503" in name or "busy" in name] == []
 
 
+OUTSTAYING = """
+import time
+from locust import task
+from holdfast.locust import HoldfastUser
+
+class Checkout(HoldfastUser):
+    through = "http"
+    fixed_count = 1
+
+    @task
+    def outstay(self):
+        with self.lock("outstayed") as grant:
+            self.release(grant)
+            time.sleep(200)
+"""
+
+
+def test_run_ends_although_the_release_of_a_stopped_user_fails(cluster, tmp_path):
+    code, rows, _ = locust(tmp_path, OUTSTAYING, cluster.settings, "-u", "1", until=[("HTTP", "release")])
+    assert (code, rows["HTTP", "acquire"]["num_requests"]) == (1, 1)
+
+
 def test_scenarios_create_their_tenants_over_tls_or_do_not_run(cluster, tmp_path):
     variables = {**cluster.settings, "HOLDFAST_OPERATOR_KEY": cluster.operator_key}
     words = ["--tenants", "2", "SdkUncontended", "HttpUncontended", "GrpcUncontended"]
@@ -227,11 +249,17 @@ def test_page_shows_no_key_and_cannot_send_one_elsewhere(cluster):
         def swarm(**form):
             return page.post("/swarm", data={"user_count": 1, "spawn_rate": 1, **form}).json()["success"]
 
+        def edit(**settings):
+            return page.post("/user", json={"user_class_name": "HttpUncontended", **settings}).status_code == 201
+
         try:
             wait_until(lambda: has_released() is not None, "the page", 60)
             assert not swarm(host=f"http://127.0.0.1:{other}")
             assert not swarm(host=f"ftp://{keys[0]}@127.0.0.1")
             assert not swarm(grpc=f"127.0.0.1:{other}")
+            assert not edit(host=f"http://127.0.0.1:{other}")
+            assert not edit(through="grpc")
+            assert edit(host=None, weight=2, fixed_count=0)
             assert swarm(host=cluster.settings["HOLDFAST_HTTP_URL"], rate=5)
             wait_until(has_released, "a release", 60)
             for path in ("/", "/stats/report", "/stats/requests", "/logs", "/exceptions"):

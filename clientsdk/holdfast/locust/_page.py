@@ -1,13 +1,14 @@
 """Keeps API keys off Locust's web page and out of its reports.
 
-The page needs no sign-in. It shows the host, and its form can change the host and any option of the run. A visitor
-could therefore have the users send their key to another server.
+The page needs no sign-in. It shows the host, and its forms can change the host, any option of the run and any attribute
+of a user class. A visitor could therefore have the users send their key to another server.
 """
 
 from __future__ import annotations
 
+import json
 import logging
-from typing import Any
+from typing import Any, Final
 
 import flask
 from locust.argument_parser import default_args_dict, ui_extra_args_dict
@@ -17,6 +18,9 @@ from holdfast.protocol.typed import variable
 
 from ._operations import Operations
 from ._target import VARIABLES, interface_of, without_credentials
+
+EDITABLE: Final = frozenset({"user_class_name", "host", "weight", "fixed_count", "tasks"})
+"""The fields of the page's form for a user class."""
 
 log = logging.getLogger("holdfast.locust")
 
@@ -39,9 +43,9 @@ def keep_keys_secret(environment: Environment, web_ui: Any = None, **_: Any) -> 
         used = set(VARIABLES)  # The scheme of any host can decide whether gRPC uses TLS.
     known = {environment.host, *(user.host for user in ours), *map(variable, VARIABLES.values())}
 
-    def check_form() -> flask.Response | None:
-        form = flask.request.form
-        host = form.get("host", "").replace("<", "").replace(">", "")  # as Locust changes it
+    def check_form() -> tuple[flask.Response, int] | None:
+        form, edit = flask.request.form, _edit_of(environment, ours)
+        host = str(edit.get("host") or "") or form.get("host", "").replace("<", "").replace(">", "")  # as Locust does
         options = vars(environment.parsed_options) if environment.parsed_options else {}
         if "hf_" in host and host != without_credentials(host):
             message = "The host must not contain a key. Pass the key in HOLDFAST_API_KEY."
@@ -49,8 +53,20 @@ def keep_keys_secret(environment: Environment, web_ui: Any = None, **_: Any) -> 
             message = "The users send an API key to the host, so it cannot be changed here. Restart Locust with --host."
         elif form and (fixed := (options.keys() & form.keys()) - {*default_args_dict(), *ui_extra_args_dict()}):
             message = f"The option {min(fixed)} cannot be changed here."
+        elif fixed := edit.keys() - EDITABLE:
+            message = f"The attribute {min(fixed)} cannot be changed here."
         else:
             return None
-        return flask.jsonify({"success": False, "message": message, "host": environment.host})
+        # The form that starts a run shows the message only if the status is 200.
+        return flask.jsonify({"success": False, "message": message, "host": environment.host}), 403 if edit else 200
 
     web_ui.app.before_request(check_form)
+
+
+def _edit_of(environment: Environment, ours: list[Any]) -> dict[str, Any]:
+    """Return the attributes that the current request sets on one of the classes ``ours``, or on a base class."""
+    if not (flask.request.endpoint or "").endswith("update_user"):
+        return {}
+    edit: dict[str, Any] = json.loads(flask.request.data)
+    edited = (environment.available_user_classes or {}).get(edit.get("user_class_name", ""))
+    return edit if any(edited in user.__mro__ for user in ours) else {}

@@ -5,18 +5,20 @@ from __future__ import annotations
 import itertools
 import logging
 import random
+import sys
 import time
 from typing import Any, ClassVar, Final
 
 import gevent
 from locust import User, events
 from locust.env import Environment
-from locust.exception import RescheduleTask
+from locust.exception import RescheduleTask, StopUser
+from locust.user.task import LOCUST_STATE_STOPPING
 
 from holdfast.errors import InvalidArgument
 
 from . import _page
-from ._link import shared_link
+from ._link import HostEnded, shared_link
 from ._messages import CLOSE, IS_CONNECTED, OPEN, Result
 from ._operations import Operations
 from ._results import CONNECTION_FAILED, Outcome, RequestFailed
@@ -95,6 +97,9 @@ class HoldfastUser(Operations, User):
         return (error.retry_after_ms / 1000 or REST_AFTER_FAILURE_S) * (1 + random.random() * JITTER)  # noqa: S311
 
     def _request(self, verb: str, **arguments: Any) -> Any:
+        if isinstance(sys.exception(), gevent.GreenletExit | StopUser):
+            # The task is cleaning up. An error would replace the exception that stops the user, and the run would hang.
+            self._state = LOCUST_STATE_STOPPING  # type: ignore[assignment, unused-ignore]
         time.sleep(max(self._resume_s - time.monotonic(), 0))
         if not self._is_open:
             self._connect()
@@ -130,7 +135,10 @@ class HoldfastUser(Operations, User):
     def _is_reachable(self) -> bool:
         if not self._is_open:
             return self.through in self._reached
-        return bool(shared_link().request(self._caller, IS_CONNECTED, {}).value)
+        try:
+            return bool(shared_link().request(self._caller, IS_CONNECTED, {}).value)
+        except HostEnded:
+            return False
 
     def _value(self, verb: str, result: Result) -> Any:
         for _ in range(result.throttled):
