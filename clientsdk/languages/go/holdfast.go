@@ -13,6 +13,7 @@ import (
 	"io"
 	"net/http"
 	"os"
+	"path/filepath"
 	"regexp"
 	"strconv"
 	"strings"
@@ -60,6 +61,21 @@ func (c Client) parsed() (Client, error) {
 		return c, errors.New("holdfast: HOLDFAST_API_KEY must be one API key of the form hf_ID_SECRET")
 	}
 	return Client{url[1] + url[2], key[1]}, nil
+}
+
+var unprintable = regexp.MustCompile(`[^ -~]`)
+
+// describeProcess returns what others see of this process. HOLDFAST_PROCESS replaces fields, or is "none".
+func describeProcess() string {
+	setting := strings.TrimSpace(os.Getenv("HOLDFAST_PROCESS"))
+	if setting == "none" {
+		return ""
+	}
+	host, _ := os.Hostname()
+	path, _ := os.Executable()
+	program := strings.ReplaceAll(filepath.Base(path), ",", "?")
+	fields := fmt.Sprintf("host=%s,pid=%d,program=%s,%s", host, os.Getpid(), program, setting)
+	return unprintable.ReplaceAllString(strings.TrimSuffix(fields, ","), "?")
 }
 
 // Options of a lock.
@@ -432,6 +448,7 @@ func (s service) post(ctx context.Context, path string, body any, key string) (*
 	request.Close = true
 	request.Header.Set("Authorization", "Bearer "+s.Key)
 	request.Header.Set("Content-Type", "application/json")
+	request.Header.Set("Holdfast-Process", describeProcess())
 	if key != "" {
 		request.Header.Set("Idempotency-Key", key)
 	}

@@ -5,6 +5,8 @@ import java.net.http.HttpRequest;
 import java.net.http.HttpRequest.BodyPublishers;
 import java.net.http.HttpResponse.BodySubscribers;
 import java.net.http.HttpResponse.ResponseInfo;
+import java.nio.file.Files;
+import java.nio.file.Path;
 import java.time.Duration;
 import java.util.Set;
 import java.util.UUID;
@@ -86,6 +88,7 @@ public final class Holdfast {
     private final HttpClient http = HttpClient.newBuilder().version(HttpClient.Version.HTTP_1_1).build();
     private final String url;
     private final String key;
+    private final String process = describeProcess();
 
     /** Finds the service by HOLDFAST_HTTP_URL and HOLDFAST_API_KEY. */
     public Holdfast() {
@@ -104,6 +107,22 @@ public final class Holdfast {
         }
         this.url = typedUrl.group(1) + typedUrl.group(2);
         this.key = typedKey.group(1);
+    }
+
+    /** Returns what others see of this process. HOLDFAST_PROCESS replaces fields, or is "none". */
+    private static String describeProcess() {
+        var setting = System.getenv().getOrDefault("HOLDFAST_PROCESS", "").strip();
+        if (setting.equals("none")) return "";
+        String host;
+        try { // InetAddress.getLocalHost would wait for DNS.
+            host = Files.readString(Path.of("/proc/sys/kernel/hostname")).strip();
+        } catch (IOException notLinux) {
+            host = System.getenv().getOrDefault("COMPUTERNAME", "");
+        }
+        var program = System.getProperty("sun.java.command", "java").replaceAll("(?s) .*", "")
+            .replaceAll(".*[/\\\\]", "").replace(',', '?');
+        var fields = "host=" + host + ",pid=" + ProcessHandle.current().pid() + ",program=" + program;
+        return (setting.isEmpty() ? fields : fields + "," + setting).replaceAll("[^ -~]", "?");
     }
 
     /**
@@ -295,7 +314,8 @@ public final class Holdfast {
         Stream(String path, String json, String idempotencyKey) {
             // No timeout of the request: since Java 26 it would end the events, too.
             var request = HttpRequest.newBuilder(URI.create(url + path)).header("Authorization", "Bearer " + key)
-                .header("Content-Type", "application/json").POST(BodyPublishers.ofString(json));
+                .header("Holdfast-Process", process).header("Content-Type", "application/json")
+                .POST(BodyPublishers.ofString(json));
             if (idempotencyKey != null) request.header("Idempotency-Key", idempotencyKey);
             reader = start(() -> events.add(send(request.build())));
         }

@@ -133,6 +133,7 @@ final class Client
     public function request(string $path, array $body, array $headers = []): \CurlHandle
     {
         $http = curl_init($this->url . $path);
+        $headers[] = 'Holdfast-Process: ' . describeProcess();
         curl_setopt_array($http, [
             CURLOPT_HTTPHEADER => ["Authorization: Bearer $this->key", 'Content-Type: application/json', ...$headers],
             CURLOPT_POSTFIELDS => json_encode($body, JSON_THROW_ON_ERROR),
@@ -420,8 +421,9 @@ final class Helper implements Keeper
         array_push($php, '-d', 'display_errors=stderr', '-r', 'require $argv[1]; Holdfast\Helper::serve();', __FILE__);
         // The helper is no child of the script, which may wait for all its children. Process 1 would inherit it again.
         $shell = 'trap "" HUP INT TERM; exec "$@" <&1 3<&- 4<&- 5<&- 6<&- 7<&- 8<&- 9<&-' . (getmypid() === 1 ? '' : ' &');
+        $shell = 'export HOLDFAST_PROCESS="$0"; ' . $shell; // Others see the script, not its helper.
         $descriptors = [['null'], ['socket'], ['null']];
-        $process = @proc_open(['/bin/sh', '-c', $shell, 'holdfast', ...$php], $descriptors, $pipes);
+        $process = @proc_open(['/bin/sh', '-c', $shell, describeProcess() ?: 'none', ...$php], $descriptors, $pipes);
         if ($process === false) {
             return null;
         }
@@ -581,4 +583,13 @@ function now(): float
     [$wall, $monotonic] = [microtime(true) * 1000, hrtime(true) / 1e6];
     $offset = max($offset, $wall - $monotonic);
     return $monotonic + $offset;
+}
+
+/** @internal Returns what others see of this process. HOLDFAST_PROCESS replaces fields, or is "none". */
+function describeProcess(): string
+{
+    $setting = trim((string) getenv('HOLDFAST_PROCESS'));
+    $program = strtr(basename(get_included_files()[0] ?? 'php'), ',', '?');
+    $fields = 'host=' . gethostname() . ',pid=' . getmypid() . ",program=$program,$setting";
+    return $setting === 'none' ? '' : preg_replace('/[^ -~]/', '?', rtrim($fields, ','));
 }

@@ -4,6 +4,7 @@ require 'json'
 require 'net/http'
 require 'openssl'
 require 'securerandom'
+require 'socket'
 
 # Locks of a Holdfast service, over HTTP. Threads may share it. All times are in seconds.
 class Holdfast
@@ -70,6 +71,15 @@ class Holdfast
   TYPED_KEY = /\A#{AROUND}(?:[Bb]earer #{AROUND})?([\w-]+)#{AROUND}\z/
   private_constant :AROUND, :TYPED_URL, :TYPED_KEY
 
+  # Returns what others see of this process. HOLDFAST_PROCESS replaces fields, or is "none".
+  def self.process # :nodoc:
+    setting = ENV.fetch('HOLDFAST_PROCESS', '').b.strip
+    return '' if setting == 'none'
+
+    program = File.basename(Process.argv0).b.tr(',', '?')
+    "host=#{Socket.gethostname.b},pid=#{Process.pid},program=#{program},#{setting}".chomp(',').tr('^ -~', '?')
+  end
+
   def initialize(url: ENV.fetch('HOLDFAST_HTTP_URL'), key: ENV.fetch('HOLDFAST_API_KEY'))
     url, key = [url, key].map { |value| String.new(value.to_s, encoding: 'UTF-8').scrub }
     url = TYPED_URL.match(url)&.captures&.join
@@ -107,7 +117,7 @@ class Holdfast
   def inspect = "#<Holdfast #{@url}>"
 
   def post(path, body, headers: {}, read_timeout: nil, open_timeout: UNHEARD, &block) # :nodoc:
-    request = Net::HTTP::Post.new(@url.path + path, @headers.merge(headers))
+    request = Net::HTTP::Post.new(@url.path + path, @headers.merge(headers, 'Holdfast-Process' => Holdfast.process))
     request.body = JSON.generate(body)
     limits = { open_timeout:, read_timeout:, write_timeout: UNHEARD }
     Net::HTTP.start(@url.hostname, @url.port, use_ssl: @url.scheme == 'https', **limits) do |http|

@@ -41,6 +41,7 @@ holdfast_lock() ( # a subshell: options, variables and traps are its own
   shift
   [ "$(printf %s "$_hf_name" | tr -d '\001-\037')" = "$_hf_name" ] ||
     _holdfast_refuse 'NAME must not contain control characters, such as a line break'
+  _holdfast_describe "$1"
   if printenv SHELLOPTS >/dev/null; then set -- env "SHELLOPTS=$_hf_options" "$@"; fi # "set" has changed it in bash.
   if [ "$_hf_separators" ]; then set -- env "IFS=${_hf_separators%??}" "$@"; fi
   _holdfast_settings
@@ -75,6 +76,14 @@ _holdfast_settings() {
   case $_hf_api_key in
     '' | *[![:alnum:]_-]*) _holdfast_refuse 'HOLDFAST_API_KEY must be one API key of the form hf_ID_SECRET' ;;
   esac
+}
+
+# Sets $_hf_process to what others see of this shell and its command. HOLDFAST_PROCESS replaces fields, or is "none".
+_holdfast_describe() {
+  _hf_process=''
+  [ "$HOLDFAST_PROCESS" != none ] || return 0
+  _hf_process="host=$(uname -n),pid=$$,program=$(printf %s "${1##*/}" | tr , '?')${HOLDFAST_PROCESS:+,$HOLDFAST_PROCESS}"
+  _hf_process=$(printf %s "$_hf_process" | tr '\001-\037\177' '[?*]')
 }
 
 # Sets $_hf_value to the argument without the whitespace, quotes and byte-order mark that files leave around it.
@@ -120,7 +129,7 @@ _holdfast_acquire() {
     _holdfast_now
     _hf_left=$((_hf_free - _hf_now))
     _hf_left=$((_hf_left < _hf_least ? _hf_least : _hf_left > 240000 ? 240000 : _hf_left))
-    _holdfast_open hold "header = Idempotency-Key:$_hf_key" \
+    _holdfast_open hold "header = Idempotency-Key:$_hf_key" -H "Holdfast-Process: $_hf_process" \
       -d "{\"name\": \"$_hf_json\", \"ttl_ms\": $_hf_ttl, \"wait_ms\": $_hf_left$_hf_mode}"
     _holdfast_next $((_hf_now + _hf_left + 5000))
     _hf_after=$((_hf_pause + $(od -An -N2 -tu2 /dev/urandom) % _hf_pause))

@@ -11,6 +11,7 @@ from __future__ import annotations
 import json
 import os
 import signal
+import socket
 import subprocess
 import sys
 import threading
@@ -98,6 +99,21 @@ def test_invalid_variable_is_refused_by_name_without_showing_the_key(command, cl
     assert done.returncode != 0
     assert f"{variable} must be" in done.stdout + done.stderr
     assert cluster.api_key[-20:] not in done.stdout + done.stderr
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("setting", ["", "host=,program=billing", "none"])
+def test_holder_shows_its_process_unless_the_variable_replaces_or_withholds_it(command, cluster, name, setting):
+    with Program([*command, "120", name, f"{name} last"], cluster, HOLDFAST_PROCESS=setting) as program:
+        program.token()
+        shown = state(cluster, name)["holders"][0]["process"]
+    if setting == "none":
+        assert shown is None
+    elif setting:
+        assert shown == {"host": "", "pid": program.process.pid, "program": "billing"}
+    else:
+        assert (shown["host"], shown["pid"]) == (socket.gethostname(), program.process.pid)
+        assert shown["program"].lower().partition(".")[0] in ("program", "sh")
 
 
 def test_lock_survives_a_lost_response_and_a_disconnect_and_is_released_once_broken(command, cluster, name):
