@@ -65,6 +65,22 @@ async function during(lock, work) {
   }
 }
 
+/** Returns what others see of this process, or nothing in a browser. HOLDFAST_PROCESS replaces fields, or is "none". */
+function describeProcess(process) {
+  const setting = process?.env?.HOLDFAST_PROCESS?.trim()
+  if (!process?.pid || setting === 'none') return ''
+  let host
+  try {
+    host = process.getBuiltinModule('node:os').hostname()
+  } catch {
+    host = process.env?.HOSTNAME ?? '' // before Node 20.16, or without Deno's permission
+  }
+  // With --eval, argv[1] is an argument, which may contain a secret.
+  const isEval = process.execArgv?.some((option) => /^(-[ep]|--eval|--print)/.test(option))
+  const program = ((!isEval && process.argv?.[1]) || process.execPath || '').replace(/.*[/\\]/s, '').replaceAll(',', '?')
+  return `host=${host},pid=${process.pid},program=${program}${setting ? `,${setting}` : ''}`.replace(/[^ -~]/g, '?')
+}
+
 const sleep = (ms) => new Promise((resolve) => setTimeout(resolve, ms))
 const withJitter = (ms) => ms * (1 + Math.random())
 
@@ -106,6 +122,8 @@ export class Holdfast {
     if (!key) throw new TypeError('HOLDFAST_API_KEY must be one API key of the form hf_ID_SECRET')
     this.#url = new URL(scheme + rest).href.replace(/\/+$/, '')
     this.#headers = new Headers({ authorization: `Bearer ${key}`, 'content-type': 'application/json' })
+    const described = describeProcess(globalThis.process)
+    if (described) this.#headers.set('holdfast-process', described)
   }
 
   /** Runs `work(lock)` while the lock is held. Rejects with `LockLost` if it was lost before `work` had ended. */

@@ -335,7 +335,8 @@ class Export:
         number = bucket_of(client.tenant.number, client.number)
         if self._bucket(number).pop((client.tenant.number, client.number), None) is not None:
             row = _client_row(client, list(client.answers.items()))
-            self._chunks.add(CLIENTS, number, row, 1 + len(client.answers) + len(client.ended))
+            weight = 1 + len(client.answers) + len(client.ended) + len(client.processes or ())
+            self._chunks.add(CLIENTS, number, row, weight)
             if client.leases:
                 self._leases[client] = client.leases.copy()
 
