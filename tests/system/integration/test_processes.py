@@ -102,7 +102,7 @@ async def test_waiter_timeout_session_and_history_name_the_process(service, urls
         async with holder.lock(name, metadata=b"run 12") as lock:
             for wait in (0, 0.05):
                 with pytest.raises(holdfast.LockTimeout, match=r"held by billing \(pid 4711 on web-1\)$") as caught:
-                    await waiter.lock(name, wait=wait).acquire()
+                    await asyncio.create_task(waiter.lock(name, wait=wait).acquire())
                 assert (caught.value.holder, caught.value.holder_token) == (BILLING, lock.token)
             queued = asyncio.create_task(waiter.lock(name).acquire())
             while not (found := await admin.history(name)).waiters:
