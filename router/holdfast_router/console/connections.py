@@ -1,4 +1,4 @@
-"""Lists the SDK connections of all routers for the console."""
+"""Lists the SDK connections and the recent HTTP and gRPC callers of all routers for the console."""
 
 from __future__ import annotations
 
@@ -9,10 +9,12 @@ from typing import Annotated, Final, Literal
 
 from msgspec import Meta, Struct
 
+from holdfast._util.clock import boottime_ms
 from holdfast.protocol.limits import LIST_PAGE_MAX
 from holdfast.protocol.process_info import unpack_process
 from holdfast.protocol.tenants import OPERATOR, KeyRole, Principal, Tenant
 
+from ..operations.recent_callers import RecentCallers
 from ..operations.requests import Asked
 from ..peers import Query
 from ..sdk.connection import ClientConnection
@@ -23,8 +25,10 @@ class ConnectionQuery(Asked, frozen=True, kw_only=True):
     tenant: str = ""
     """The tenant id. If it is empty, the operator sees all tenants and other callers see their own."""
     text: Annotated[str, Meta(max_length=256)] = ""
-    """A part of the address, the key's id or name, the client or the router's name."""
-    sort: Literal["address", "tenant", "key_name", "client", "router", "age_ms", "received", "in_flight"] = "age_ms"
+    """A part of the address, the key's id or name, the protocol, the client or the router's name."""
+    sort: Literal[
+        "address", "tenant", "key_name", "protocol", "client", "router", "age_ms", "received", "in_flight"
+    ] = "age_ms"
     descending: bool = False
     limit: Annotated[int, Meta(ge=1, le=LIST_PAGE_MAX)] = 100
 
@@ -34,12 +38,13 @@ class ConnectionView(Struct, frozen=True):
     tenant: str
     key: str
     key_name: str
+    protocol: str
     client: str
     """The process as the client describes it, or else the name of its software."""
     router: str
     age_ms: int
     received: int
-    """The number of messages that the client has sent."""
+    """The number of messages or requests that the client has sent."""
     in_flight: int
     paused: bool
     """Whether the router has stopped reading from the connection."""
@@ -67,6 +72,7 @@ class _Found(Struct, frozen=True):
 
 
 _SEARCH: Final = Query("console.connections", _Search, _Found)
+_SEARCHED: Final = attrgetter("address", "key", "key_name", "protocol", "client", "router")
 
 
 class ClusterConnections:
@@ -76,10 +82,12 @@ class ClusterConnections:
         self,
         routers: Routers,
         callers: Callable[[], Iterable[ClientConnection]],
+        recent: RecentCallers,
         tenants: Callable[[], Mapping[int, Tenant]],
     ) -> None:
         self._routers = routers
         self._callers = callers
+        self._recent = recent
         self._tenants = tenants
         routers.peers.serve(_SEARCH, self._own)
 
@@ -98,32 +106,36 @@ class ClusterConnections:
 
     def _own(self, search: _Search) -> _Found:
         text, views = search.query.text.casefold(), list(self._views(search))
-        found = [
-            view
-            for view in views
-            if text in f"{view.address}\n{view.key}\n{view.key_name}\n{view.client}\n{view.router}".casefold()
-        ]
+        found = [view for view in views if text in "\n".join(_SEARCHED(view)).casefold()]
         return _Found(_first(found, search.query), len(found), len(views))
 
     def _views(self, search: _Search) -> Iterator[ConnectionView]:
-        tenants, now_s, router = self._tenants(), monotonic(), name_of(self._routers.peers.me, search.operator)
+        tenants, router = self._tenants(), name_of(self._routers.peers.me, search.operator)
         key_names: dict[str, str] = {}
-        for caller in self._callers():
-            who = caller.principal
+
+        def owner(who: Principal | None) -> tuple[str, str, str] | None:
+            """Return the tenant id and the key's id and name, or None if the search does not cover this key."""
             if who is None or search.tenant not in (None, who.tenant) or search.key not in ("", who.key):
-                continue
+                return None
             if (tenant := tenants.get(who.tenant)) is None:
-                continue
+                return None
             if who.key not in key_names:
-                key_names |= {key.id: key.name for key in tenant.keys}
-            yield ConnectionView(
-                caller.connection.peer, tenant.id, who.key, key_names.get(who.key, ""), _client(caller), router,
-                int(1000 * (now_s - caller.since_s)), caller.connection.received, caller.outstanding, caller.paused,
-            )  # fmt: skip
+                key_names.update({key.id: key.name for key in tenant.keys})
+            return tenant.id, who.key, key_names.setdefault(who.key, "")
 
-
-def _client(caller: ClientConnection) -> str:
-    return str(unpack_process(caller.process) or caller.agent)
+        now_s, now_ms = monotonic(), boottime_ms()
+        for sdk in self._callers():
+            if names := owner(sdk.principal):
+                yield ConnectionView(
+                    sdk.connection.peer, *names, "SDK", str(unpack_process(sdk.process) or sdk.agent), router,
+                    int(1000 * (now_s - sdk.since_s)), sdk.connection.received, sdk.outstanding, sdk.paused,
+                )  # fmt: skip
+        for each in self._recent.listed(now_ms):
+            if names := owner(each.principal):
+                yield ConnectionView(
+                    each.address, *names, each.protocol, str(unpack_process(each.process) or ""), router,
+                    int(now_ms - each.since_ms), each.received, each.in_flight, paused=False,
+                )  # fmt: skip
 
 
 def _first(views: list[ConnectionView], query: ConnectionQuery) -> list[ConnectionView]:

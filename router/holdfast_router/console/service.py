@@ -149,7 +149,9 @@ class Console:
         self._routers = Routers(peers, lambda: directory.routers, monotonic)
         self._all_activity = ClusterActivity(self._routers, self.activity)
         self._all_traces = ClusterTraces(self._routers, tracer)
-        self._all_connections = ClusterConnections(self._routers, callers, lambda: directory.tenants)
+        self._all_connections = ClusterConnections(
+            self._routers, callers, operations.recent_callers, lambda: directory.tenants
+        )
 
     def caller(self, request: Request) -> Caller:
         """Return the signed-in caller. Raises ``Unauthenticated`` or ``Forbidden``."""

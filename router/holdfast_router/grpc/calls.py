@@ -202,7 +202,8 @@ class Calls:
             raise Overloaded("too many calls are in flight from this address", BUSY_RETRY_MS)
         self._under_way.setdefault(key, {})[task] = None
         try:
-            with self._call_limit.of(caller.tenant, priority=priority):
+            recent = self._operations.recent_callers.note("gRPC", caller)
+            with recent, self._call_limit.of(caller.tenant, priority=priority):
                 yield task
         except asyncio.CancelledError:
             error = self._ended.get(task)

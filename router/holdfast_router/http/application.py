@@ -227,13 +227,13 @@ class Application:
     async def _watch(self, request: Request) -> ASGIApp:
         caller = self._caller(request)
         asked = read_query(request, Watch)
-        with self._call_limit.of(caller.tenant, priority=False):
+        with self._operations.recent_callers.note("HTTP", caller), self._call_limit.of(caller.tenant, priority=False):
             return self._shown(request, caller, await self._operations.watch(caller, asked))
 
     async def _observe(self, request: Request) -> ASGIApp:
         caller = self._caller(request)
         asked = read_query(request, Observe)
-        with self._call_limit.of(caller.tenant, priority=False):
+        with self._operations.recent_callers.note("HTTP", caller), self._call_limit.of(caller.tenant, priority=False):
             return self._shown(request, caller, await self._operations.observe(caller, asked))
 
     def _shown(self, request: Request, caller: Caller, states: Shown | Observing) -> ASGIApp:
@@ -268,7 +268,8 @@ class Application:
         self._under_way[task] = caller.principal.key
         try:
             self._operations.caller(key_of(request))  # The API key may have been revoked in the meantime.
-            with self._call_limit.of(caller.tenant, priority=priority):
+            recent = self._operations.recent_callers.note("HTTP", caller, is_new_request=False)
+            with recent, self._call_limit.of(caller.tenant, priority=priority):
                 async with aclosing(events) as pieces:
                     async for piece in pieces:
                         yield piece
@@ -296,7 +297,8 @@ class Application:
         wanted = (self._tracer.ratio or request.has(b"traceparent")) and endpoint is not ADMINISTER
         trace, status = self._begin_trace(endpoint, request, caller) if wanted else None, 500
         try:
-            with self._call_limit.of(caller.tenant, priority=endpoint.priority):
+            recent = self._operations.recent_callers.note("HTTP", caller)
+            with recent, self._call_limit.of(caller.tenant, priority=endpoint.priority):
                 answer = await self._answered(endpoint, request, caller, task)
             answer.add(responses.rate_limit(self._operations.rate_limit_status(caller)))
             status = answer.status_code
@@ -344,6 +346,7 @@ class Application:
                 caller = caller.heard()
             if request.has(b"holdfast-process"):
                 caller = caller.described(request.field(b"holdfast-process").encode("latin-1").decode(errors="replace"))
+                self._operations.recent_callers.note("HTTP", caller, is_new_request=False)
             is_resumable = isinstance(asked, HoldLock) and asked.resumable
             if (endpoint.replays or is_resumable) and request.has(b"idempotency-key"):
                 number = request_id(caller.principal, request.field(b"idempotency-key"))

@@ -39,6 +39,7 @@ from .error_statuses import problem_of
 from .holdings import Holding
 from .local_link import Leaders, Links, Use, Uses
 from .locks import LockOperations
+from .recent_callers import RecentCallers
 from .recipes import RecipeOperations
 from .request_limits import AdmissionGuard, charge_of, is_read
 from .requests import (
@@ -112,6 +113,7 @@ class Operations:
         self._note = note
         self._administration = administration
         self._meters = administration.meters
+        self.recent_callers = RecentCallers()
         self._uses = Uses()
         self._holdings: WeakKeyDictionary[Holding, Use] = WeakKeyDictionary()
         """The holdings that still exist. Each of them keeps its tenant's links."""

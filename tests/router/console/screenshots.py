@@ -127,6 +127,11 @@ def visit(
         browser.one("dialog")
         take("quotas?tenant=crawler", "-dialog")
         browser.press("Cancel")
+        browser.open("tenants")
+        browser.press("Create tenant")
+        browser.one("dialog")
+        take("tenants", "-dialog")
+        browser.press("Cancel")
         kill_router()
         for page in ("tenants", "overview?tenant=shop"):
             browser.open(page)

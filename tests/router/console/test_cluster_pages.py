@@ -6,6 +6,7 @@ import asyncio
 import os
 import threading
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from datetime import UTC, datetime
 
@@ -100,6 +101,34 @@ def test_console_shows_work_of_other_router_and_says_when_it_is_down(
         browser.one(".scale", "1 d ago")
         browser.one("main .note", "Partial history")
         check_accessible(browser)
+
+
+def test_tenants_and_usage_are_sorted_over_all_pages(
+    served: Served, browser: Browser, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def expect(table: str, names: list[str]) -> None:
+        browser.until(lambda: column(browser, table, "Tenant") == names)
+
+    with LocalCluster(shape=Shape(1, 1, 1)) as cluster:
+        monkeypatch.setattr(browser, "origin", cluster.http_url)
+        many = Served(cluster, served.http, "")
+        with ThreadPoolExecutor(16) as pool:
+            made = pool.map(lambda number: many.admin("tenant.create", id=f"t{number}"), range(210))
+            keys = {each["tenant"]["id"]: each["api_key"] for each in made}
+        *others, last = ids = sorted(["default", *keys])
+        many.post("/v1/acquire", keys[last], name="a", ttl_ms=600_000)
+        browser.sign_in(cluster.operator_key)
+        for page, table, figure in (("tenants", "Tenants", "Locks held"), ("usage", "Usage of all tenants", "Grants")):
+            browser.open(page)
+            expect(table, ids[:100])
+            browser.press("Next")
+            expect(table, ids[100:200])
+            browser.press(figure)
+            expect(table, [last, *others[:99]])
+            for start in (99, 199):
+                browser.press("Next")
+                expect(table, others[start : start + 100])
+            assert not browser.one("button", "Next").is_enabled()
 
 
 def test_operator_creates_tenant_and_edits_its_quotas(served: Served, browser: Browser) -> None:

@@ -6,12 +6,18 @@ import time
 from collections.abc import Callable
 from typing import Any
 
+import grpc
 import httpx
 import pytest
 
 import holdfast.sync
 from holdfast.protocol.errors import Throttled
+from holdfast.protocol.tenants import KeyRole, Principal
+from holdfast.v1.locks_pb2 import AcquireRequest
+from holdfast.v1.locks_pb2_grpc import LockServiceStub
 from holdfast_router.console.routers import QUERIES_BURST, Routers
+from holdfast_router.operations import Caller
+from holdfast_router.operations.recent_callers import KEPT_MS, PER_TENANT_MAX, RecentCaller, RecentCallers
 from holdfast_router.peers import Gathered, Peers
 
 from .conftest import ODD_NAMES, Served, Visitor
@@ -173,6 +179,39 @@ def test_connections_are_shown_only_to_their_key_and_to_administrators(served: S
         assert names(served.shop, text="worker") == []
     for query in ("limit=0", "limit=1001", "sort=__class__"):
         assert visitor.get(f"/console/connections?{query}").status_code == 400
+
+
+def test_http_and_grpc_callers_are_listed_with_their_requests(served: Served, visitor: Visitor) -> None:
+    def listed(key: str) -> list[tuple[str, str, int, int]]:
+        visitor.sign_in(key)
+        found = visitor.get("/console/connections?sort=protocol").json()["connections"]
+        return [(one["protocol"], one["client"], one["received"], one["in_flight"]) for one in found]
+
+    admin = served.admin("tenant.create", id="calling")["api_key"]
+    other = served.admin("key.create", tenant="calling", name="other")["api_key"]
+    headers = {"authorization": f"Bearer {admin}", "holdfast-process": "program=billing"}
+    served.http.post(f"{served.origin}/v1/acquire", json={"name": "a"}, headers=headers).raise_for_status()
+    with grpc.insecure_channel(served.cluster.grpc_address) as channel:
+        LockServiceStub(channel).Acquire(AcquireRequest(name="b"), metadata=tuple(headers.items()), timeout=20)
+    with served.http.stream("POST", f"{served.origin}/v1/hold", json={"name": "c"}, headers=headers) as stream:
+        lines = stream.iter_lines()
+        next(lines)
+        assert listed(admin) == [("HTTP", "billing", 2, 1), ("gRPC", "billing", 1, 0)]
+        assert listed(other) == []
+
+
+def test_recent_callers_expire_and_are_limited_per_tenant() -> None:
+    def note(tenant: int, address: str, at_ms: int = 0) -> RecentCaller:
+        return recent.note("HTTP", Caller(Principal(tenant, "key", KeyRole.ADMIN, ""), at_ms, address))
+
+    recent = RecentCallers()
+    for number in range(PER_TENANT_MAX + 5):
+        note(1, str(number))
+    with note(2, "waiting"):
+        assert len(list(recent.listed(0))) == PER_TENANT_MAX + 1
+        note(1, "later", KEPT_MS)
+        assert {each.address for each in recent.listed(KEPT_MS)} == {"waiting", "later"}
+    assert [each.address for each in recent.listed(KEPT_MS)] == ["later"]
 
 
 def test_queries_to_all_routers_are_limited_per_tenant() -> None:

@@ -23,7 +23,8 @@ import { usage } from "./usage.js";
 /** The pages, in navigation order. Each page has these properties:
  *   id, title  the page's name in the URL, and its heading
  *   every      the refresh interval in milliseconds
- *   load       (scope) => the data to show; scope.kept is an object that persists while the page is open
+ *   load       (scope) => the data to show; scope.kept is an object that persists while the page is open. If the data has
+ *              a large number of `requests`, the page is refreshed less often
  *   view       (scope, loaded) => elements
  *   range      (scope) => the time range of scope.activity.chart, if the page needs that
  *   allowed    (me) => whether the signed-in key may use the page
@@ -35,6 +36,7 @@ const PAGES = [
 ];
 
 const TICK_MS = 2000;
+const SLOWEST_MS = 60_000;
 
 let me = null;
 /** A counter of page visits, used to discard responses for a page that the user has left. */
@@ -99,6 +101,7 @@ async function open() {
       if (Date.now() >= due) {
         due = Date.now() + (page.every ?? TICK_MS);
         loaded = (await page.load?.(scope)) ?? null;
+        if (loaded?.requests > 2 && !isWanted) due = Date.now() + Math.min(page.every * loaded.requests, SLOWEST_MS);
       }
       problem = null;
     } catch (error) {

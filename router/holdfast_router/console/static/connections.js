@@ -1,4 +1,4 @@
-// The Connections page, which lists the SDK and agent connections of all routers.
+// The Connections page, which lists the SDK connections and the HTTP and gRPC callers of all routers.
 
 import { ask, query } from "./api.js";
 import { duration, field, h, hint, number, own } from "./dom.js";
@@ -29,11 +29,12 @@ export const connections = {
       scope.reload();
     };
     const rows = connections.map((one) => ({
-      key: `${one.router} ${one.address}`,
+      key: `${one.router} ${one.address} ${one.protocol} ${one.key}`,
       cells: [
         one.address,
         ...(scope.tenant ? [] : [h("a", { href: scope.to("connections", { tenant: one.tenant }) }, one.tenant)]),
         own(one.key_name || one.key, { title: `Key ${one.key}` }),
+        one.protocol,
         one.client ? own(one.client) : "–",
         one.router,
         duration(one.age_ms),
@@ -43,8 +44,8 @@ export const connections = {
     }));
     const columns = [
       ["Address", "short", "address"], ...(scope.tenant ? [] : [["Tenant", null, "tenant"]]), ["Key", null, "key_name"],
-      ["Client", null, "client"], ["Router", "short", "router"], ["Open for", "figure", "age_ms"], ["Messages", "figure", "received"],
-      ["In flight", "figure", "in_flight"],
+      ["Protocol", null, "protocol"], ["Client", null, "client"], ["Router", "short", "router"], ["Open for", "figure", "age_ms"],
+      ["Messages", "figure", "received"], ["In flight", "figure", "in_flight"],
     ];
     const { me, params } = scope;
     const isCut = total > rows.length;
@@ -52,11 +53,12 @@ export const connections = {
     return [
       h("form", { class: "filters", role: "search", onsubmit: submit }, field("Address, key, client or router", input), h("button", {}, "Search")),
       partial(coverage, "The connections"),
-      sortable(scope, "Connections", columns, rows, params.text ? "No connection matches." : "No SDK is connected.", { order: ORDER, isSorted: true }),
+      sortable(scope, "Connections", columns, rows, params.text ? "No connection matches." : "No client is connected.", { order: ORDER, isSorted: true }),
       isCut && hint(`Showing the first ${number(rows.length)} of ${number(total)} connections. Sort or search to find others.`),
       isCut && scope.kept.limit < LIMIT_MAX && h("button", { type: "button", onclick: more }, "Show more"),
       hint(
-        "The list has the connections of SDKs, agents and commands. HTTP and gRPC callers appear under API keys.",
+        "SDKs, agents and commands have a row for each connection. HTTP and gRPC callers have a row for each key and host, while a " +
+          "request is in flight or began in the last minute.",
         !me.operator && (me.role !== "admin" || me.prefix !== "") && " Only administrators can see the connections of other keys.",
       ),
     ];

@@ -123,5 +123,6 @@ export const elections = page("elections", "Elections", {
     }),
   empty: "No election has a leader with a value or with other candidates. To hold one, use client.election().",
   explanation: "The service stores an election as an exclusive lock. This page lists those whose holder has a value or has " +
-    "waiters, so it includes ordinary locks that do. Open an election to see its candidates and earlier leaders.",
+    "waiters, so it includes ordinary locks that do. A leader with an empty value and no other candidates appears only under Locks. " +
+    "Open an election to see its candidates and earlier leaders.",
 });

@@ -14,17 +14,17 @@ function ordered(rows, { by, descending }) {
 
 /** Return a table like `table`. A column [title, class, name] can be sorted, and each row then has `values` by name.
  * `order` is the initial {by, descending}. The user's choice is stored in scope.kept.order, and the page is reloaded. With
- * `isSorted`, the page's `load` has already put the rows in that order. Only the first `limit` rows are shown. */
-export function sortable(scope, caption, columns, rows, empty, { order, isSorted = false, limit = Infinity }) {
+ * `isSorted`, the page's `load` has already put the rows in that order. Only the rows from `start` to `limit` are shown. */
+export function sortable(scope, caption, columns, rows, empty, { order, isSorted = false, start = 0, limit = Infinity }) {
   const now = scope.kept.order ?? order;
-  const found = table(caption, columns, (isSorted ? rows : ordered(rows, now)).slice(0, limit), empty);
+  const found = table(caption, columns, (isSorted ? rows : ordered(rows, now)).slice(start, limit), empty);
   found.querySelectorAll("thead th").forEach((cell, at) => {
     const [title, kind, by] = columns[at];
     if (!by) return;
     const choose = () => {
       // The largest figures are the most interesting ones.
       const descending = by === now.by ? !now.descending : kind === "figure";
-      scope.kept.order = { by, descending };
+      Object.assign(scope.kept, { order: { by, descending }, cursors: [] });
       announce(`Sorted by ${title}, ${descending ? "descending" : "ascending"}`);
       scope.reload();
     };

@@ -1,34 +1,21 @@
 // The operator's Tenants page, which lists all tenants and their current activity.
 
 import { ask, query } from "./api.js";
-import { ACTIONS, bar, field, h, hint, number } from "./dom.js";
+import { ACTIONS, bar, field, h, number } from "./dom.js";
 import { partial, reasonOf, refusals, summed } from "./outcomes.js";
-import { sortable } from "./sorting.js";
 import { createTenant, editQuotas } from "./tenant_forms.js";
+import { loadTenants, tenantTable } from "./tenant_table.js";
 
 export const tenants = {
   id: "tenants",
   title: "Tenants",
   about: "cluster",
   every: 4000,
-  async load(scope) {
-    const found = { tenants: [], cursor: "" };
-    scope.kept.pages ??= 1;
-    for (let at = 0; at === 0 || (found.cursor && at < scope.kept.pages); at += 1) {
-      const page = await ask("GET", query("tenants", { cursor: found.cursor }));
-      const coverage = found.coverage?.missing ? found.coverage : page.coverage;
-      Object.assign(found, page, { tenants: [...found.tenants, ...page.tenants], coverage });
-    }
-    return found;
-  },
+  load: (scope) => loadTenants(scope, (cursor) => ask("GET", query("tenants", { cursor }))),
   view(scope, found) {
     const open = (event) => {
       event.preventDefault();
       location.hash = scope.about(event.target.elements.tenant.value);
-    };
-    const more = () => {
-      scope.kept.pages += 1;
-      scope.reload();
     };
     const mayEdit = scope.me.role === "admin";
     const amount = (value, limit) => (value === undefined ? "–" : [number(value), bar(value, limit)]);
@@ -39,7 +26,7 @@ export const tenants = {
         const [held, waiting, sessions] = used ?? [];
         return {
           key: tenant.id,
-          values: { id: tenant.id, plan: tenant.plan, admitted, refused, timeouts, held, waiting, sessions },
+          values: { plan: tenant.plan, admitted, refused, timeouts, held, waiting, sessions },
           cells: [
             [h("a", { href: scope.about(tenant.id) }, tenant.id), tenant.state !== "active" && h("span", { class: "warn" }, ` ${tenant.state}`)],
             tenant.plan,
@@ -70,12 +57,8 @@ export const tenants = {
         h("button", {}, "Open"),
         mayEdit && h("button", { type: "button", class: "primary", onclick: () => createTenant(scope) }, "Create tenant …"),
       ),
-      partial(found.coverage, "The rates"),
-      sortable(scope, "Tenants", columns, rows, "There are no tenants.", { order: { by: "id" } }),
-      found.cursor !== "" && [
-        hint(`The table has the first ${number(rows.length)} tenants by id, and sorts only those.`),
-        h("button", { type: "button", onclick: more }, "Show more"),
-      ],
+      partial(found.parts.find((part) => part.coverage.missing)?.coverage, "The rates"),
+      tenantTable(scope, "Tenants", columns, rows),
     ];
   },
 };

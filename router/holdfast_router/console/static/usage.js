@@ -4,7 +4,7 @@ import { admin, orNote } from "./api.js";
 import { elapsed, facts, h, hint, note, number, panel, table } from "./dom.js";
 import { ending } from "./lock.js";
 import { summed } from "./outcomes.js";
-import { sortable } from "./sorting.js";
+import { loadTenants, tenantTable } from "./tenant_table.js";
 
 const EVERY_MS = 10_000;
 const TIMES = [["wait", "Wait"], ["hold", "Hold"], ["handover", "Hand-over"]];
@@ -38,22 +38,9 @@ export function timesPanel(usage) {
   return panel("Cumulative timings", note(usage) || table("Times", columns, TIMES.map(row), "", { matrix: true }));
 }
 
-async function loadAll(scope) {
-  const found = { tenants: [], cursor: "" };
-  scope.kept.pages ??= 1;
-  for (let at = 0; at === 0 || (found.cursor && at < scope.kept.pages); at += 1) {
-    const page = await admin("usage.list", { cursor: found.cursor });
-    found.tenants.push(...page.tenants);
-    found.cursor = page.cursor;
-  }
-  return found;
-}
+const loadAll = (scope) => loadTenants(scope, (cursor) => admin("usage.list", { cursor }));
 
-function ofAll(scope, { tenants, cursor }) {
-  const more = () => {
-    scope.kept.pages += 1;
-    scope.reload();
-  };
+function ofAll(scope, { tenants }) {
   const rows = tenants.map((one) => ({
     key: one.tenant,
     values: { ...one, ...Object.fromEntries(TIMES.map(([key]) => [key, one[key].p99_ms])), refused: summed(one.refusals).refused },
@@ -71,15 +58,9 @@ function ofAll(scope, { tenants, cursor }) {
     handover: "Hand-over p99", timeouts: "Timeouts",
   };
   const columns = [
-    ["Tenant", null, "tenant"], ...Object.entries(figures).map(([name, title]) => [title, "figure", name]), ["Refused by", null, "refused"],
+    ["Tenant", null, "id"], ...Object.entries(figures).map(([name, title]) => [title, "figure", name]), ["Refused by", null, "refused"],
   ];
-  return [
-    sortable(scope, "Usage of all tenants", columns, rows, "There are no tenants.", { order: { by: "tenant" } }),
-    cursor !== "" && [
-      hint(`The table has the first ${number(rows.length)} tenants by id, and sorts only those.`),
-      h("button", { type: "button", onclick: more }, "Show more"),
-    ],
-  ];
+  return tenantTable(scope, "Usage of all tenants", columns, rows);
 }
 
 function ofOne(usage) {

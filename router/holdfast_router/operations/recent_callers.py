@@ -1,0 +1,77 @@
+"""Remembers the HTTP and gRPC callers of this router, for the console's list of connections.
+
+A caller is one API key at one host. Many of these clients open a connection for each request, and grpcio does not
+report its connections at all.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Final
+
+from holdfast.protocol.tenants import Principal
+
+from .callers import Caller
+
+KEPT_MS: Final = 60_000
+"""The time after its last request for which a caller without requests in flight is listed."""
+PER_TENANT_MAX: Final = 1000
+
+
+class RecentCaller:
+    """The requests of one caller. A ``with`` block counts as one request in flight."""
+
+    __slots__ = ("address", "in_flight", "last_ms", "principal", "process", "protocol", "received", "since_ms")
+
+    def __init__(self, protocol: str, caller: Caller) -> None:
+        self.protocol = protocol
+        self.principal: Principal = caller.principal
+        self.address = caller.address
+        self.process = b""
+        """The latest process description that the caller has sent."""
+        self.since_ms = self.last_ms = caller.arrived_ms
+        self.received = self.in_flight = 0
+
+    def is_listed(self, now_ms: float) -> bool:
+        return self.in_flight > 0 or now_ms - self.last_ms < KEPT_MS
+
+    def __enter__(self) -> None:
+        self.in_flight += 1
+
+    def __exit__(self, *_: object) -> None:
+        self.in_flight -= 1
+
+
+class RecentCallers:
+    """The recent callers of all tenants. Each tenant has its own limit, so that it cannot displace the others."""
+
+    def __init__(self) -> None:
+        self._tenants: dict[int, dict[tuple[str, str, str], RecentCaller]] = {}
+        self._sweep_ms = 0.0
+
+    def note(self, protocol: str, caller: Caller, *, is_new_request: bool = True) -> RecentCaller:
+        """Record a request, and return the record of its caller."""
+        if caller.arrived_ms >= self._sweep_ms:
+            self._sweep(caller.arrived_ms)
+        known = self._tenants.setdefault(caller.tenant, {})
+        name = (protocol, caller.principal.key, caller.address)
+        found = known.get(name)
+        if found is None:
+            found = RecentCaller(protocol, caller)
+            if len(known) < PER_TENANT_MAX:
+                known[name] = found
+        found.received += is_new_request
+        found.last_ms = caller.arrived_ms
+        found.process = caller.process or found.process
+        return found
+
+    def listed(self, now_ms: float) -> Iterator[RecentCaller]:
+        return (each for known in self._tenants.values() for each in known.values() if each.is_listed(now_ms))
+
+    def _sweep(self, now_ms: float) -> None:
+        self._sweep_ms = now_ms + KEPT_MS
+        self._tenants = {
+            tenant: kept
+            for tenant, known in self._tenants.items()
+            if (kept := {name: each for name, each in known.items() if each.is_listed(now_ms)})
+        }
