@@ -9,7 +9,6 @@ from typing import Annotated, Final, Literal
 
 from msgspec import Meta, Struct
 
-from holdfast._util.clock import boottime_ms
 from holdfast.protocol.limits import LIST_PAGE_MAX
 from holdfast.protocol.process_info import unpack_process
 from holdfast.protocol.tenants import OPERATOR, KeyRole, Principal, Tenant
@@ -123,7 +122,7 @@ class ClusterConnections:
                 key_names.update({key.id: key.name for key in tenant.keys})
             return tenant.id, who.key, key_names.setdefault(who.key, "")
 
-        now_s, now_ms = monotonic(), boottime_ms()
+        now_s, now_ms = monotonic(), self._recent.now_ms()
         for sdk in self._callers():
             if names := owner(sdk.principal):
                 yield ConnectionView(

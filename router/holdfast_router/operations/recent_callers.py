@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Final
 
+from holdfast._util.clock import boottime_ms
 from holdfast.protocol.tenants import Principal
 
 from .callers import Caller
@@ -64,6 +65,10 @@ class RecentCallers:
         found.last_ms = caller.arrived_ms
         found.process = caller.process or found.process
         return found
+
+    def now_ms(self) -> float:
+        """Return the current time on the clock of the records."""
+        return boottime_ms()
 
     def listed(self, now_ms: float) -> Iterator[RecentCaller]:
         return (each for known in self._tenants.values() for each in known.values() if each.is_listed(now_ms))

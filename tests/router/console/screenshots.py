@@ -36,6 +36,7 @@ DOCUMENTED: Final = ("overview", "lock", "trace", "cluster", "trace-phone")
 HOT: Final = "stock/sku-4711"
 CONTENDED: Final = ((HOT, 4, 1.2), ("invoices/next-number", 3, 0.1), ("reports/daily", 2, 4.0))
 """The contended locks, as (name, number of workers, hold time in seconds)."""
+PROCESSES: Final = (holdfast.ProcessInfo("web-1", 812, "checkout"), holdfast.ProcessInfo("web-2", 907, "warehouse"))
 HEIGHT_MAX: Final = 1200
 
 
@@ -59,8 +60,11 @@ async def run(cluster: LocalCluster, seconds: float, everything: Path | None) ->
         operator = await enter(holdfast.admin.connect(cluster.url, cluster.operator_key))
         shop = await operator.create_tenant("shop", rate=500, held=100, waiters=50, sessions=50)
         crawler = await operator.create_tenant("crawler", rate=5, burst=5)
-        keys = [(await operator.create_key("shop", name=name)).api_key for name in ("checkout", "warehouse")]
-        clients = [await enter(holdfast.connect(url, key)) for url, key in zip(urls, keys, strict=True)]
+        keys = [(await operator.create_key("shop", name=each.program)).api_key for each in PROCESSES]
+        clients = [
+            await enter(holdfast.connect(url, key, process=process))
+            for url, key, process in zip(urls, keys, PROCESSES, strict=True)
+        ]
         throttled = await enter(holdfast.connect(cluster.url, crawler.api_key))
         for number, client in enumerate(clients):
             session = await enter(client.session(metadata=f"scheduler-{number}"))
@@ -86,7 +90,8 @@ def traced_acquire(agent_url: str, key: str) -> str:
     """Run a traced acquire and return its trace id. This uses ``holdfast.sync``, because an agent only forwards the
     requests of asyncio clients."""
     provider = TracerProvider()
-    with holdfast.sync.connect(agent_url, key, telemetry=Telemetry(tracer_provider=provider)) as client:
+    telemetry = Telemetry(tracer_provider=provider)
+    with holdfast.sync.connect(agent_url, key, telemetry=telemetry, process=PROCESSES[0]) as client:
         with client.lock(HOT):
             pass  # The first acquire also registers the client.
         lock = client.lock(HOT)
