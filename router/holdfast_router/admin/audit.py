@@ -89,7 +89,8 @@ class Auditor:
         self._metadata = MetadataClient(self._internal, directory, draw, roles)
         self.admin_limiter = AdminLimiter(directory.quotas, asyncio.get_running_loop().time)
         self._state_before = StateBefore(self._internal, self._groups, directory.place)
-        lock_admin = LockAdmin(self._internal, self._metadata, self._state_before, self._groups, directory.place)
+        scans = AdminLimiter(directory.quotas, asyncio.get_running_loop().time)
+        lock_admin = LockAdmin(self._internal, self._metadata, self._state_before, self._groups, directory.place, scans)
         self._reporter = KeyReporter(self._internal, directory, draw(8).hex(), roles)
         self.usage = UsageAdmin(self._internal, self._reporter, self._groups, roles, handovers, peers)
         self.administration = Administration(

@@ -69,6 +69,7 @@ from holdfast.protocol.names import check_name
 from holdfast.protocol.process_info import unpack_process
 from holdfast.protocol.tenants import Principal, Tenant
 
+from ..admission.limiter import AdminLimiter
 from ..meta.client import NO_SLOT, InternalClient, MetadataClient, detail_of
 from .ordering import ordered_locks, ordered_sessions
 
@@ -82,7 +83,8 @@ class LockAdmin:
     """Executes administrative requests on locks and sessions.
 
     ``groups`` returns the numbers of the lock groups in ascending order. ``place(tenant, name)`` returns the group and
-    the slot to which a lock name belongs.
+    the slot to which a lock name belongs. ``scans`` limits the reads of sorted lists, of which one page can need
+    hundreds. It is separate from the limiter of all requests, so that lists cannot delay the revocation of a key.
     """
 
     def __init__(
@@ -92,7 +94,9 @@ class LockAdmin:
         state_before: StateBefore,
         groups: Callable[[], list[int]],
         place: Callable[[int, str], tuple[int, int]],
+        scans: AdminLimiter,
     ) -> None:
+        self._scans = scans
         self._internal = internal
         self._metadata = metadata
         self._state_before = state_before
@@ -104,6 +108,8 @@ class LockAdmin:
         limit."""
 
         async def page_of(group: int, options: Options) -> RankedPage:
+            if charged and request.order and options.cursor:
+                self._scans.charge(tenant.number)
             answers = await self._internal.ask(
                 group, tenant.number, Kind.LIST, wait_s=ASK_S, name=request.prefix, options=options, charged=charged
             )
@@ -114,6 +120,8 @@ class LockAdmin:
             return [_lock(view, tenant) for view in page.locks], page.cursor
 
         if request.order:
+            if charged:
+                self._scans.check(tenant.number)
             views, cursor, incomplete = await ordered_locks(
                 self._groups(), page_of, request.cursor, _page(request.limit), by_age=request.order == "age"
             )

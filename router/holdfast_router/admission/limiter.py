@@ -482,6 +482,19 @@ class AdminLimiter:
         if tenant == OPERATOR:
             return
         now = self._clock()
+        bucket = self._bucket(tenant, now)
+        if not bucket.take(1, now):
+            rate, wait_ms = bucket.rate, max(ceil(1000 * bucket.book_retry_after_s(1, now)), 1)
+            told = f"the quota of {rate:g} administrative requests per second is used up: try again in {wait_ms} ms"
+            raise Throttled(told, wait_ms, "administration", int(rate))
+
+    def charge(self, tenant: int) -> None:
+        """Count further work of an admitted request as one request. It delays the tenant's next requests."""
+        if tenant in self._quotas:
+            now = self._clock()
+            self._bucket(tenant, now).charge(1, now)
+
+    def _bucket(self, tenant: int, now: float) -> TokenBucket:
         quotas = self._quotas[tenant]
         rate, burst = max(quotas.rate / ADMIN_PART, ADMIN_RATE_MIN), max(quotas.burst / ADMIN_PART, ADMIN_BURST_MIN)
         bucket = self._buckets.get(tenant)
@@ -491,10 +504,7 @@ class AdminLimiter:
             bucket = self._buckets[tenant] = TokenBucket(rate, burst, now)
         elif (bucket.rate, bucket.burst) != (rate, burst):
             bucket.resize(rate, burst, now)
-        if not bucket.take(1, now):
-            wait_ms = max(ceil(1000 * bucket.book_retry_after_s(1, now)), 1)
-            told = f"the quota of {rate:g} administrative requests per second is used up: try again in {wait_ms} ms"
-            raise Throttled(told, wait_ms, "administration", int(rate))
+        return bucket
 
     def _forget(self, now: float) -> None:
         for tenant in [tenant for tenant, bucket in self._buckets.items() if bucket.full_after_s(now) <= 0.0]:

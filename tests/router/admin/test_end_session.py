@@ -14,6 +14,7 @@ from holdfast.protocol.errors import HoldfastError, InvalidArgument, NotFound, O
 from holdfast.protocol.frames import Answers, Kind, Options, Status
 from holdfast.protocol.tenants import KeyRole, Principal
 from holdfast_router.admin.locks import LockAdmin, StateBefore
+from holdfast_router.admission.limiter import AdminLimiter
 from holdfast_router.meta.client import InternalClient, MetadataClient
 from holdfast_router.operations import Caller, requests, sessions
 from holdfast_router.operations.local_link import Answer
@@ -50,6 +51,7 @@ class Groups:
             StateBefore(cast(InternalClient, self), list, lambda tenant, name: (1, 0)),
             lambda: list(range(1, len(self.ends) + 1)),
             lambda tenant, name: (1, 0),
+            AdminLimiter({}, lambda: 0.0),
         )
 
     async def end(self) -> None:

@@ -61,7 +61,7 @@ class Service:
         internal = InternalClient(self._submit, loop.time)
         self.metadata.append(MetadataClient(internal, directory, self._draw))
         state_before = StateBefore(internal, _groups, _place)
-        return LockAdmin(internal, self.metadata[-1], state_before, _groups, _place)
+        return LockAdmin(internal, self.metadata[-1], state_before, _groups, _place, None)
 
     def _draw(self, size: int) -> bytes:
         self._drawn += 1

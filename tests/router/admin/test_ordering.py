@@ -6,9 +6,12 @@ from types import SimpleNamespace
 import msgspec
 import pytest
 
-from holdfast.protocol.errors import InvalidArgument, Unavailable
-from holdfast.protocol.frames import Kind, Options, RankedPage, Ranking, SessionPage, Status, encode
+from holdfast.protocol.administration import ListLocks
+from holdfast.protocol.errors import InvalidArgument, Throttled, Unavailable
+from holdfast.protocol.frames import Answers, Kind, Options, RankedPage, Ranking, SessionPage, Status, encode
 from holdfast_router.admin import ordering
+from holdfast_router.admin.locks import LockAdmin
+from holdfast_router.admission.limiter import ADMIN_BURST_MIN, AdminLimiter
 from holdfast_shard.machine import ranking
 from tests.shard.machine.driver import Cluster, Op
 
@@ -121,3 +124,25 @@ async def test_session_pages_are_sorted_and_keep_the_parts_of_a_session_together
         pages.append([(view.session, group) for group, view in page])
     assert [part for page in pages for part in page] == sorted(parts)
     assert [len(dict(page)) for page in pages] == [10, 10, 9]
+
+
+async def test_page_that_needs_many_reads_delays_the_next_sorted_list_of_its_tenant():
+    async def ask(*_, options, **__):
+        reads = int(options.cursor or 0) + 1
+        page = [[], "" if reads > ADMIN_BURST_MIN else str(reads), 0]
+        return Answers(bytes([Status.OK]), [0], [0], {0: page})
+
+    clock = SimpleNamespace(seconds=0.0)
+    scans = AdminLimiter(dict.fromkeys((7, 8), SimpleNamespace(rate=100, burst=100)), lambda: clock.seconds)
+    admin = LockAdmin(SimpleNamespace(ask=ask), None, None, lambda: [1], None, scans)
+
+    async def page(tenant, *, charged=True):
+        return await admin.locks(SimpleNamespace(number=tenant), ListLocks(order="name"), charged=charged)
+
+    assert (await page(7)).incomplete_groups == []
+    with pytest.raises(Throttled) as caught:
+        await page(7)
+    await page(7, charged=False)
+    await page(8)
+    clock.seconds += caught.value.retry_after_ms / 1000
+    await page(7)
