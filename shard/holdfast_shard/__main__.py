@@ -186,7 +186,7 @@ async def _measure(
 async def _serve(options: argparse.Namespace, telemetry: contextlib.AsyncExitStack) -> None:
     tls = _certificates(options)
     surroundings = NodeEnvironment(open_directory(options.data), replay_as_python=options.replay_as_python)
-    node = Node(surroundings, options.listen, options.advertise, tls=tls)
+    node = Node(surroundings, options.listen, options.advertise, tls=tls, keep_leaders=options.keep_leaders)
     where = node.listening
     try:
         await node.run()

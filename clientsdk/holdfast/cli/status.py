@@ -43,8 +43,8 @@ def status(
 
     For each replica, this shows the role, leader, term, epoch, log position, lock counts and state digest. For each
     group, it shows leader changes and commit and apply times. For each server, it shows the state of the disk, event
-    loop, clock and certificates. A tenant's key shows only the leaders and which nodes are up; the rest requires
-    HOLDFAST_OPERATOR_KEY.
+    loop, clock and certificates. It also shows which leaders the controller is waiting to move. A tenant's key shows
+    only the leaders and which nodes are up; the rest requires HOLDFAST_OPERATOR_KEY.
 
     The exit code is 1 if a node or router does not respond, a group has no ready leader, or a replica lags or has
     diverged. A slow disk or event loop, a wrong clock and a certificate that expires soon are warnings, and the exit
@@ -94,6 +94,17 @@ def _print(cluster: ClusterStatus, *, details: bool) -> None:
         console.print("", _table(TIMING_COLUMNS, _timing_rows(cluster)))
         console.print("", _table(SERVER_COLUMNS, _server_rows(cluster)))
         console.print("\nTimes are p50 / p99 of the latest measurements.", highlight=False)
+        for line in _controller_lines(cluster):
+            console.print(line, highlight=False, soft_wrap=True)
+
+
+def _controller_lines(cluster: ClusterStatus) -> Iterator[str]:
+    leaders = list(cluster.leaders().values())
+    for node in cluster.nodes:
+        if node.controls:
+            led = ", ".join(f"{leaders.count(each.node)} on node {each.node}" for each in cluster.nodes)
+            yield f"The controller runs on node {node.node}. Leaders: {led}."
+            yield from (f"Waiting: {text}." for text in node.waiting)
 
 
 def _router_summary(router: RouterStatus) -> str:

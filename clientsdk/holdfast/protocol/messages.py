@@ -80,6 +80,11 @@ class Msg(enum.IntEnum):
     REJECTED = 27
     """SDK to router, if its WELCOME has ``counts_refusals``: the number of operations that the client has rejected
     itself, by cause. There is no response."""
+    SURVEY = 28
+    """Controller to a node that supports level 5, with an empty body. The response is a SURVEY with the node's report,
+    which this package does not interpret."""
+    STEPS = 29
+    """Controller to the same nodes: the steps that it has chosen, which this package does not interpret."""
     WAITS = 30
     """SDK to router, if its WELCOME has ``finds_deadlocks``: :class:`holdfast.protocol.deadlocks.WaitReport`."""
     DEADLOCK = 31
@@ -93,7 +98,7 @@ class Role(enum.StrEnum):
     ROUTER = "router"
     NODE = "node"
     BALANCER = "allotter"
-    """The meta group's leader, on the connection that it uses to move quota shares."""
+    """The meta group's leader, on the connection that it uses to move quota shares and to run the controller."""
     ADMIN = "admin"
 
 

@@ -74,6 +74,12 @@ class NodeStatus(msgspec.Struct):
     """The earliest expiry of the certificates in force, in Unix time, by the file from which they were loaded."""
     certificate_errors: list[str] = []
     """The reasons why certificate files on disk are not in force."""
+    slow: str = ""
+    """The measurement for which the controller counts this node as slow, or an empty string if it does not."""
+    controls: bool = False
+    """Whether this node runs the controller."""
+    waiting: list[str] = []
+    """What the controller on this node wants but cannot do yet, and why."""
 
 
 class AdmissionStatus(msgspec.Struct):

@@ -24,7 +24,7 @@ ROUTER: Final = 0
 class Finding(msgspec.Struct, frozen=True):
     kind: Literal[
         "down", "leaderless", "differs", "lost", "stuck", "lags", "link", "disk", "clock", "loop", "certificate",
-        "router", "partial",
+        "router", "partial", "slow",
     ]  # fmt: skip
     text: str
     nodes: tuple[int, ...] = ()
@@ -77,6 +77,8 @@ def find_warnings(cluster: ClusterStatus) -> Iterator[Finding]:
             yield Finding("link", f"{name} is not connected to node {member}", where)
         if node.sync_ms and node.sync_ms[1] > SLOW_SYNC_MS:
             yield Finding("disk", f"{name} has a slow disk: syncs take {node.sync_ms[1]:.0f} ms (p99)", where)
+        if node.slow:
+            yield Finding("slow", f"{name} is slow and should lead no group: {node.slow}", where)
         if node.clock_ahead_s and abs(node.clock_ahead_s) > CLOCK_WRONG_S:
             yield Finding("clock", f"{name} has a wrong clock: {node.clock_ahead_s:+.1f} s from most nodes", where)
         yield from _server_warnings(name, where, node)

@@ -238,6 +238,10 @@ SETTINGS: Final = (
         "Python version with which a release up to 0.4.0 last ran on this data, such as 3.11",
         "VERSION", read=_python, variable="HOLDFAST_REPLAY_AS_PYTHON",
     ),
+    Setting(
+        "keep-leaders", (NODE,), "do not let the controller move leaders to or from this node",
+        read=typed_flag, of=bool, default=False,
+    ),
     Setting("metrics", (NODE, AGENT), "address for Prometheus's /metrics", "HOST:PORT", read=listening_address),
     Setting(
         "http", (ROUTER,), "address of the HTTP API; defaults to the --listen port plus 1; '' disables it",

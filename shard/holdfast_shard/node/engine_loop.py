@@ -90,6 +90,8 @@ class EngineLoop:
         self.recent_syncs = recent_durations()
         self.recent_lateness = recent_durations()
         """The most recent delays, in seconds, between the timer's due time and its callback."""
+        self.timer_calls = 0
+        """The number of delays that have been added to ``recent_lateness``."""
         members, geneses = formation.members_of(node), formation.geneses()
         self.machines: dict[int, Machine] = {
             group: MetaMachine(formation.meta(), formation.first_level, surroundings.replay_as_python)
@@ -156,6 +158,19 @@ class EngineLoop:
         try:
             for service in self.services.values():
                 service.tick(now)
+        except Exception as error:  # noqa: BLE001 - a disk failure is fatal for the node
+            self.stop()
+            self._on_fatal(error)
+        self.wake()
+
+    def transfer(self, group: int, target: int) -> None:
+        """Hand a group that this node leads over to ``target``. Write the time first, so that no deadline moves."""
+        if self._stopped or self.host.halted:
+            return
+        now = self._now()
+        try:
+            self.services[group].tick(now)
+            self.host.transfer(group, target, now)
         except Exception as error:  # noqa: BLE001 - a disk failure is fatal for the node
             self.stop()
             self._on_fatal(error)
@@ -305,6 +320,7 @@ class EngineLoop:
     def _on_timer(self) -> None:
         now = self._now()
         self.recent_lateness.append(max(now - self._timer_at, 0.0))
+        self.timer_calls += 1
         self._timer, self._timer_at = None, inf
         # Often the timer fires only to advance lease time, and no turn is needed.
         self.host.count_time(now)

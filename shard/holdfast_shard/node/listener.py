@@ -96,7 +96,7 @@ class Listener:
         status: Callable[[list[int]], dict[str, object]],
         roles: Callable[[], list[GroupRole]],
         greeting: Callable[[], list[tuple[Msg, bytes]]],
-        on_balancer: Callable[[], None],
+        on_balancer: Callable[[Connection], None],
         requires: Callable[[], int],
         clocks: Clocks,
         on_level: Callable[[int, int, int, Told], None],
@@ -380,7 +380,7 @@ class Listener:
                 self._relay.connected(hello.identity, connection)
         elif hello.role == Role.BALANCER:
             connection.send(Msg.ROLES, 0, 0, encode(self._roles()))
-            self._on_balancer()
+            self._on_balancer(connection)
 
     def _check_hello(self, hello: Hello) -> None:
         formation = self._formation

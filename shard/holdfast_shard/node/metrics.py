@@ -16,7 +16,9 @@ from holdfast.servers.telemetry.metrics import Instruments, Measured, Observe, s
 
 from ..machine import Machine
 from ..raft import MultiRaftHost, Replica
+from .controller import Controller
 from .environment import Clocks
+from .executor import StepExecutor
 from .leadership import LeadershipLog
 from .service import GroupService
 from .tenant_metrics import TenantMetrics
@@ -46,6 +48,9 @@ class NodeMetrics:
         clocks: Clocks,
         tls: Certificates | None,
         tenant_ids: Callable[[], Mapping[int, str]],
+        *,
+        controller: Controller,
+        executor: StepExecutor,
     ) -> None:
         self._engine = engine
         self._leadership = leadership
@@ -56,6 +61,7 @@ class NodeMetrics:
         self._tenants = TenantMetrics(engine.services, self._led_term, tenant_ids)
         self.instruments = Instruments("holdfast.node", POINTS_MAX, lambda: [tls], look=self._look)
         self._create()
+        self._create_for_controller(controller, executor)
         self._tenants.create(self.instruments)
 
     def _led_term(self, group: int) -> int | None:
@@ -136,6 +142,21 @@ class NodeMetrics:
             "clock.ahead_seconds",
             single(lambda: self._clock_ahead_s),
             "Offset of this node's clock from the median of all nodes, measured when they last connected",
+        )
+
+    def _create_for_controller(self, controller: Controller, executor: StepExecutor) -> None:
+        gauge = self.instruments.gauge
+        gauge("node.slow", single(lambda: int(bool(executor.slow))), "Whether this node is much slower than the others")
+        gauge("controller.active", single(lambda: int(controller.is_active)), "Whether this node runs the controller")
+        gauge(
+            "controller.waiting",
+            single(lambda: len(controller.waiting)),
+            "Number of steps that the controller wants but cannot take yet",
+        )
+        self.instruments.counter(
+            "leader_transfers",
+            lambda: (Observation(count, {"reason": reason}) for reason, count in executor.transfers.items()),
+            "Leadership transfers that this node has started for the controller",
         )
 
     def _replicas(self, value: Callable[[Replica], int]) -> Observe:

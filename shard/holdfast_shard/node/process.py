@@ -33,8 +33,10 @@ from ..machine import META_GROUP, LockMachine, MetaMachine
 from ..machine.quota_shares import Report
 from ..raft import ReplicaConfig, Role
 from ..raft.disk import DiskError
+from .controller import Controller
 from .engine_loop import MARK_AFTER_S, SNAPSHOT_PAUSE_S, SNAPSHOT_STEP_S, TIMER_MIN_S, TURN_S, TURNS_MAX, EngineLoop
 from .environment import Clocks, NodeEnvironment
+from .executor import StepExecutor
 from .leadership import LeadershipLog
 from .listener import Listener
 from .meta_group import AuditFile, MetaWatch, announce
@@ -43,6 +45,7 @@ from .quotas import QuotaBalancer, UsageReporter
 from .service import Told
 
 if TYPE_CHECKING:
+    from holdfast.protocol.stream import Connection
     from holdfast.servers.telemetry.metrics import Instruments
 
 __all__ = [
@@ -70,7 +73,8 @@ class Node:
     """A shard node. Create it inside a running event loop, then call :meth:`run` and :meth:`serve`.
 
     ``listen`` overrides the address from the formation. ``advertise`` is the address that other servers connect to, if
-    it differs from ``listen``. ``tls`` secures both incoming and outgoing connections.
+    it differs from ``listen``. ``tls`` secures both incoming and outgoing connections. With ``keep_leaders``,
+    the controller moves no leadership to or from this node.
     """
 
     def __init__(
@@ -80,6 +84,8 @@ class Node:
         advertise: str | None = None,
         config: ReplicaConfig = CONFIG,
         tls: Certificates | None = None,
+        *,
+        keep_leaders: bool = False,
     ) -> None:
         self._loop = asyncio.get_running_loop()
         self._now = surroundings.monotonic
@@ -134,6 +140,8 @@ class Node:
         self._reporter = UsageReporter(
             self.engine.machines, self.engine.host.replicas, send=self._send_report, now=self._now
         )
+        self.executor = StepExecutor(number, self.engine, self._now, keeps_leaders=keep_leaders)
+        self.controller = Controller(number, self.executor, self._now)
         self.listener = Listener(
             self.formation,
             number,
@@ -147,7 +155,7 @@ class Node:
             status=self.status,
             roles=lambda: list(self._roles.values()),
             greeting=lambda: [] if self._watch is None else self._watch.greeting(),
-            on_balancer=self._reporter.begin,
+            on_balancer=self._meta_leader_connected,
             requires=lambda: self.formation.requires,
             clocks=self._clocks,
             on_level=self._on_level,
@@ -184,8 +192,13 @@ class Node:
             address_of=self._address_of,
             on_input=self.engine.wake,
             on_leading=self._reporter.begin,
+            on_link=self.controller.linked,
             now=self._now,
         )
+
+    def _meta_leader_connected(self, connection: Connection) -> None:
+        self.executor.serve(connection)
+        self._reporter.begin()
 
     def _send_report(self, report: Report) -> bool:
         heard = self.listener.broadcast(Msg.USE, encode(report), CallerRole.BALANCER)
@@ -211,7 +224,13 @@ class Node:
         from .metrics import NodeMetrics  # noqa: PLC0415
 
         return NodeMetrics(
-            self.engine, self._leadership, self._clocks, self._tls, lambda: self.listener.tenant_ids
+            self.engine,
+            self._leadership,
+            self._clocks,
+            self._tls,
+            lambda: self.listener.tenant_ids,
+            controller=self.controller,
+            executor=self.executor,
         ).instruments
 
     def heed_signals(self) -> None:
@@ -259,6 +278,7 @@ class Node:
 
     async def _hand_over(self) -> None:
         """Transfer leadership before a graceful shutdown, so that the other nodes need not detect a failure first."""
+        self.executor.keeps_leaders = True
         self.engine.tick()
         deadline = self._loop.time() + HANDOVER_S
         while self._failure is None and self.engine.host.hand_over_all(self._now()):
@@ -274,6 +294,7 @@ class Node:
         self._reporter.close()
         if self._balancer is not None:
             self._balancer.close()
+        self.controller.set_active(active=False)
         await self.peers.close()
         await self.listener.close()
         self.engine.close()
@@ -320,10 +341,12 @@ class Node:
     # Callbacks between the engine and the sockets.
 
     def _peer_connected(self, peer: int) -> None:
+        self.executor.connected_at[peer] = self._now()
         self.engine.host.connected(peer, self._now())
         self.engine.wake()
 
     def _peer_disconnected(self, peer: int) -> None:
+        self.executor.connected_at.pop(peer, None)
         self.engine.host.disconnected(peer, self._now())
         self.engine.wake()
 
@@ -359,12 +382,13 @@ class Node:
             self.listener.broadcast(Msg.ROLES, roles, CallerRole.BALANCER)
 
     def _follow_meta(self, meta: MetaMachine) -> None:
-        """Update the routers and the quota balancer after the meta group has applied entries or changed its leader."""
+        """Update the routers, the quota balancer and the controller after a change in the meta group."""
         self._meta_index = meta.applied_index
         if self._watch is not None and self._watch.after_turn():
             self._meta_changed.set()
         if self._balancer is not None:
             self._balancer.after_turn()
+            self.controller.set_active(active=self._balancer.leads)
 
     def _report_diverged(self, group: int, diverged: set[int]) -> None:
         for member in diverged - self._reported_diverged:
@@ -441,6 +465,9 @@ class Node:
             "sync_ms": percentiles_ms(self.engine.recent_syncs),
             "loop_late_ms": percentiles_ms(self.engine.recent_lateness),
             "clock_ahead_s": round(self._clocks.ahead_s(), 3),
+            "slow": self.executor.slow,
+            "controls": self.controller.is_active,
+            "waiting": self.controller.waiting,
             **certificate_status([self._tls]),
         }
 

@@ -54,12 +54,13 @@ class QuotaBalancer:
         address_of: Callable[[int], str],
         on_input: Callable[[], None],
         on_leading: Callable[[], None],
+        on_link: Callable[[int, Connection, Welcome], None],
         now: Callable[[], float],
     ) -> None:
         """Create an inactive balancer.
 
         ``on_input`` is called after a request was queued on a local group service. ``on_leading`` is called when the
-        balancer becomes active and needs usage reports.
+        balancer becomes active and needs usage reports. ``on_link`` receives each new connection to another node.
         """
         self._formation = formation
         self._node = node
@@ -70,6 +71,7 @@ class QuotaBalancer:
         self._address_of = address_of
         self._on_input = on_input
         self._on_leading = on_leading
+        self._on_link = on_link
         self._now = now
         self._leads = False
         self._applied = 0
@@ -142,6 +144,7 @@ class QuotaBalancer:
                 raise WrongCluster("a different node answers at this address")
             self._links[node] = connection
             self._ids_told.pop(node, None)
+            self._on_link(node, connection, welcome)
 
         def on_message(connection: Connection, kind: int, group: int, request: int, body: bytes) -> None:
             if kind == Msg.USE:

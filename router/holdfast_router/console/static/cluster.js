@@ -44,7 +44,7 @@ function replicaCell(replica, leader, troubles) {
 
 function map(groups, nodes, troubles, warnings) {
   const heads = nodes.map(({ node, up }) => {
-    const isSlow = warnings.some(({ kind, nodes }) => nodes.includes(node) && (kind === "disk" || kind === "loop"));
+    const isSlow = warnings.some(({ kind, nodes }) => nodes.includes(node) && ["disk", "loop", "slow"].includes(kind));
     const [kind, state] = !up ? ["bad", "gone"] : isSlow ? ["warn", "slow"] : ["good", "up"];
     return [h("span", {}, `Node ${node} `, h("span", { class: kind }, state))];
   });
@@ -106,6 +106,20 @@ function servers(nodes, routers, warnings) {
   return table("Servers", [["Server"], ["Address"], ...figures, ["State"]], rows, "");
 }
 
+/** Return a panel that shows how the leaders are spread and what the controller is waiting for. */
+function controller(groups, nodes) {
+  const host = nodes.find((one) => one.controls);
+  if (!host) return null;
+  const led = nodes.map(({ node }) => {
+    const count = groups.filter(({ replicas, leader }) => leader && replicas.get(node) === leader).length;
+    return `${count} on node ${node}`;
+  });
+  return panel("Controller", [
+    h("p", {}, `The controller runs on node ${host.node}. Leaders: ${led.join(", ")}.`),
+    host.waiting.length > 0 && h("ul", { class: "note" }, host.waiting.map((text) => h("li", {}, sentence(text)))),
+  ]);
+}
+
 export const cluster = {
   id: "cluster",
   title: "Cluster",
@@ -114,6 +128,7 @@ export const cluster = {
   load: () => ask("GET", "cluster"),
   view(scope, { formed, nodes, routers, troubles, warnings }) {
     const all = nodes.toSorted((one, other) => one.node - other.node);
+    const groups = groupsOf(formed, all);
     const list = (kind, findings) =>
       findings.length > 0 && h("ul", { class: kind }, findings.map(({ text }) => h("li", {}, sentence(text))));
     const well = [
@@ -124,7 +139,8 @@ export const cluster = {
     return [
       h("div", { role: "status" }, list("problem", troubles) || h("p", { class: "lead" }, well)),
       list("note warn", warnings),
-      map(groupsOf(formed, all), all, troubles, warnings),
+      map(groups, all, troubles, warnings),
+      controller(groups, all),
       panel("Servers", servers(all, routers, warnings)),
       hint("Times are p50 / p99 of the latest measurements. −N means N entries behind the leader. Below each role is the digest " +
         "of the replica's state and its log index. All replicas should have the same digest at the same index."),

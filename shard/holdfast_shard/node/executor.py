@@ -1,0 +1,146 @@
+"""A node's side of the controller: it reports the node's state and executes the steps that concern the node."""
+
+from __future__ import annotations
+
+import logging
+from collections import deque
+from collections.abc import Callable
+from functools import partial
+from itertools import islice
+from math import inf
+from statistics import median_low
+from typing import Final, get_args
+
+from holdfast.protocol.frames import encode
+from holdfast.protocol.messages import Msg
+from holdfast.protocol.stream import Connection
+
+from ..raft import Replica
+from .control_messages import History, NodeReport, Reason, ReplicaReport, Steps, Transfer, decode_steps
+from .engine_loop import EngineLoop
+
+WINDOW_S: Final = 3.0
+"""The time that a reported median covers."""
+SLACK_S: Final = 0.5
+"""The amount by which the window may be shorter, because it begins and ends at a survey."""
+SAMPLES_MIN: Final = 3
+"""The number of samples that a median needs, so that one slow sync of an idle node means nothing."""
+VERDICT_KEPT_S: Final = 5.0
+"""The time for which a node still counts as slow if it receives nothing from a controller."""
+
+log = logging.getLogger("holdfast.node")
+
+
+class RecentMedian:
+    """The median of the samples that were added to ``recent`` within the last ``WINDOW_S``.
+
+    The samples have no timestamps, which would cost time in every turn. They are dated by the calls of :meth:`read`.
+    """
+
+    def __init__(self, recent: deque[float]) -> None:
+        self._recent = recent
+        self._count = 0
+        self._read_at = self._since = -inf
+        self._batches: deque[tuple[float, list[float]]] = deque()
+
+    def read(self, count: int, now: float) -> float | None:
+        """Return the median, or None if it is not known yet. ``count`` is the number of samples ever added."""
+        if now - self._read_at > WINDOW_S:
+            self._since = now  # The new samples may be of any age.
+        else:
+            self._batches.append((now, list(islice(reversed(self._recent), count - self._count))))
+        self._count, self._read_at = count, now
+        while self._batches and now - self._batches[0][0] > WINDOW_S - SLACK_S:
+            self._batches.popleft()
+        samples = [sample for _, batch in self._batches for sample in batch]
+        is_known = now - self._since >= WINDOW_S - SLACK_S and len(samples) >= SAMPLES_MIN
+        return median_low(samples) if is_known else None
+
+
+class StepExecutor:
+    """Serves the controller, which may run on this node or on another."""
+
+    def __init__(self, node: int, engine: EngineLoop, now: Callable[[], float], *, keeps_leaders: bool) -> None:
+        self._node = node
+        self._engine = engine
+        self._now = now
+        self.keeps_leaders = keeps_leaders
+        self._syncs = RecentMedian(engine.recent_syncs)
+        self._lateness = RecentMedian(engine.recent_lateness)
+        self.connected_at: dict[int, float] = {}
+        """The time at which each connected peer connected. The node maintains it."""
+        self._slow = ""
+        self._history = History()
+        self._heard_at = -inf
+        self.transfers: dict[Reason, int] = dict.fromkeys(get_args(Reason), 0)
+        """The number of transfers that this node has started for the controller."""
+
+    @property
+    def slow(self) -> str:
+        """The measurement for which the controller counts this node as slow, or an empty string."""
+        return self._slow if self._now() - self._heard_at < VERDICT_KEPT_S else ""
+
+    def serve(self, connection: Connection) -> None:
+        """Handle the controller's messages on a connection from the meta group's leader."""
+        connection.receivers[Msg.SURVEY] = partial(self._on_survey, connection)
+        connection.receivers[Msg.STEPS] = self._on_steps
+
+    def _on_survey(self, connection: Connection, _group: int, request: int, _body: bytes) -> None:
+        connection.send(Msg.SURVEY, 0, request, encode(self.report()))
+
+    def _on_steps(self, _group: int, _request: int, body: bytes) -> None:
+        self.execute(decode_steps(body))
+
+    def report(self) -> NodeReport:
+        now, engine = self._now(), self._engine
+        return NodeReport(
+            tuple(map(_report_of, engine.host.replicas.values())),
+            {peer: now - at for peer, at in self.connected_at.items()},
+            self._syncs.read(sum(engine.syncs.counts), now),
+            self._lateness.read(engine.timer_calls, now),
+            self.keeps_leaders,
+        )
+
+    def history(self) -> History:
+        """Return the history as of now."""
+        passed_s = self._now() - self._heard_at
+        return History(
+            {node: age_s + passed_s for node, age_s in self._history.slow_s.items()},
+            {group: age_s + passed_s for group, age_s in self._history.moved_s.items()},
+        )
+
+    def execute(self, steps: Steps) -> None:
+        slow = steps.slow.get(self._node, "")
+        if slow and self._node not in self._history.slow_s:
+            log.warning("this node is slow", extra={"why": slow})
+        self._slow, self._history, self._heard_at = slow, steps.history, self._now()
+        for transfer in steps.transfers:
+            if self.is_current(transfer):
+                extra = {"group": transfer.group, "target": transfer.target, "reason": transfer.reason}
+                log.info("transferring leadership", extra=extra)
+                self.transfers[transfer.reason] += 1
+                self._engine.transfer(transfer.group, transfer.target)
+
+    def is_current(self, transfer: Transfer) -> bool:
+        """Return whether the transfer is this node's, and the situation for which it was chosen still exists."""
+        replica = self._engine.host.replicas.get(transfer.group)
+        if replica is None or transfer.source != self._node or self.keeps_leaders:
+            return False
+        return replica.proposes and replica.term == transfer.term and transfer.target in _streaming(replica)
+
+
+def _report_of(replica: Replica) -> ReplicaReport:
+    return ReplicaReport(
+        replica.group,
+        replica.term,
+        replica.commit_index,
+        replica.applied_index,
+        replica.may_vote,
+        replica.ready,
+        _streaming(replica),
+    )
+
+
+def _streaming(replica: Replica) -> tuple[int, ...]:
+    replication = replica.replication
+    return tuple(peer for peer in replication.progress if replica.reachable(peer) and replication.sent(peer))

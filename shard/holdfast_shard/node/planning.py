@@ -1,0 +1,183 @@
+"""Chooses the controller's next steps from the reports of the nodes. It reads no clock and keeps no state."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Collection, Iterator, Mapping
+from statistics import median
+from typing import Final
+
+from ..raft.elections import LAGGING_ENTRIES
+from .control_messages import History, NodeReport, Reason, ReplicaReport, Steps, Transfer
+
+SLOW_S: Final = 0.025
+SLOW_FACTOR: Final = 4
+"""A slow node's median exceeds both ``SLOW_S`` and this multiple of the other nodes' median."""
+CONNECTED_S: Final = 10.0
+"""The time for which a node must have been connected to a leader before it takes over from that leader."""
+RECOVERED_S: Final = 60.0
+"""The time after which a node that was slow may take over again."""
+MOVE_EVERY_S: Final = 60.0
+"""The shortest time between two moves of one group for balance."""
+
+
+def choose_steps(reports: Mapping[int, NodeReport], history: History, late: Collection[int] = ()) -> Steps:
+    """Return the transfers that take leaders off slow nodes, or else those that spread leaders more evenly.
+
+    ``late`` names the nodes whose reports are from an earlier round. They may have stopped, so they take over nothing.
+    """
+    slow = find_slow(reports)
+    slow_s = {node: age_s for node, age_s in history.slow_s.items() if age_s < RECOVERED_S} | dict.fromkeys(slow, 0.0)
+    moved_s = {group: age_s for group, age_s in history.moved_s.items() if age_s < MOVE_EVERY_S}
+    plan = _Plan(reports, slow_s, moved_s, late)
+    plan.relieve(slow)
+    if not plan.transfers:
+        plan.balance()
+    moved_s |= {each.group: 0.0 for each in plan.transfers if each.reason == "balance"}
+    return Steps(tuple(plan.transfers), slow, tuple(plan.waiting), History(slow_s, moved_s))
+
+
+def find_slow(reports: Mapping[int, NodeReport]) -> dict[int, str]:
+    """Return the slow nodes, each with its measurement. Load that slows all nodes alike makes none of them slow."""
+    measures = {
+        "its event loop runs {:.0f} ms late": {node: report.late_s for node, report in reports.items()},
+        "its syncs take {:.0f} ms": {node: report.sync_s for node, report in reports.items()},
+    }
+    slow = {}
+    # A slow sync also delays the event loop, so the text about syncs takes precedence.
+    for text, values in measures.items():
+        for node, own in sorted(values.items()):
+            others = [value for other, value in values.items() if other != node and value is not None]
+            if own is not None and others and own > max(SLOW_S, SLOW_FACTOR * median(others)):
+                slow[node] = f"{text.format(1000 * own)}, against {1000 * median(others):.1f} ms on the other nodes"
+    return slow
+
+
+class _Plan:
+    """The leaders as they will be after the transfers that have been chosen so far."""
+
+    def __init__(
+        self,
+        reports: Mapping[int, NodeReport],
+        slow_s: Mapping[int, float],
+        moved_s: Mapping[int, float],
+        late: Collection[int],
+    ) -> None:
+        self._reports = {node: report for node, report in sorted(reports.items()) if not report.keeps_leaders}
+        self._slow_s = slow_s
+        self._moved_s = moved_s
+        self._late = late
+        self._replicas: dict[int, dict[int, ReplicaReport]] = {}
+        """The replicas by group and node."""
+        for node, report in self._reports.items():
+            for replica in report.replicas:
+                self._replicas.setdefault(replica.group, {})[node] = replica
+        self._led: dict[int, list[int]] = {node: [] for node in self._reports}
+        for group, replicas in sorted(self._replicas.items()):
+            term = max(replica.term for replica in replicas.values())
+            for node, replica in replicas.items():
+                if replica.leads and replica.term == term:
+                    self._led[node].append(group)
+        self.transfers: list[Transfer] = []
+        self.waiting: list[str] = []
+
+    def relieve(self, slow: Collection[int]) -> None:
+        """Move all groups off the slow nodes. The meta group has the lowest number, so it moves first."""
+        for source in sorted(self._led.keys() & set(slow)):
+            for group in list(self._led[source]):
+                obstacles = {node: self.obstacle(group, source, node) for node in self._followers(group, source)}
+                targets = [node for node, obstacle in obstacles.items() if not obstacle]
+                if targets:
+                    self._move(group, source, min(targets, key=self._load), "slow")
+                else:
+                    why = ", and ".join(obstacles.values()) or "no other node can take it over"
+                    self.waiting.append(f"group {group} should leave the slow node {source}, but {why}")
+
+    def balance(self) -> None:
+        """Move groups towards nodes that lead at least two fewer. Each node takes part in at most one transfer."""
+        # A group that moved now could not move again when a node that has just connected becomes eligible.
+        newcomer = next(self._newcomers(), "")
+        busy: set[int] = set()
+        for source in sorted(self._led, key=self._load, reverse=True):
+            step = None if newcomer or source in busy else self._step_from(source, busy)
+            if step is not None:
+                self._move(*step, "balance")
+                busy.update(step[1:])
+        if not self.transfers:
+            for source in self._led:
+                self._explain(source, newcomer)
+
+    def obstacle(self, group: int, source: int, target: int) -> str:
+        """Return why ``target`` cannot take the group over from ``source``, or an empty string if it can."""
+        leader, follower = self._replicas[group][source], self._replicas[group][target]
+        connected_s = self._reports[source].connected_s.get(target)
+        if target in self._slow_s:
+            return f"node {target} has been slow within the last {RECOVERED_S:.0f} s"
+        if connected_s is None or target in self._late:
+            return f"node {target} does not respond"
+        if connected_s < CONNECTED_S:
+            return _just_connected(target)
+        if not has_caught_up(follower, leader) or target not in leader.streaming:
+            return f"node {target} is catching up"
+        return ""
+
+    def _step_from(self, source: int, busy: Collection[int]) -> tuple[int, int, int] | None:
+        """Return the next (group, source, target) that helps to relieve ``source`` of one group.
+
+        If the nodes with few groups share none with ``source``, a chain of transfers is needed. The search finds the
+        shortest chain and returns its last transfer, which makes room for the one before it.
+        """
+        queue, seen = deque([source]), {source, *busy}
+        while queue:
+            node = queue.popleft()
+            # The meta group comes last, because moving it takes little load away and restarts the controller.
+            moves = [
+                (group, target)
+                for group in reversed(self._led[node])
+                if group not in self._moved_s
+                for target in self._followers(group, node)
+                if target not in seen and not self.obstacle(group, node, target)
+            ]
+            for group, target in sorted(moves, key=lambda move: self._load(move[1])):
+                if self._load(target) <= self._load(source) - 2:
+                    return group, node, target
+                if target not in seen:
+                    seen.add(target)
+                    queue.append(target)
+        return None
+
+    def _explain(self, source: int, newcomer: str) -> None:
+        """Note why ``source`` keeps its groups although another member of one of them leads at least two fewer."""
+        for group in reversed(self._led[source]):
+            for target in self._followers(group, source):
+                if self._load(target) <= self._load(source) - 2:
+                    moved = f"the group has moved within the last {MOVE_EVERY_S:.0f} s"
+                    why = self.obstacle(group, source, target) or newcomer or moved
+                    self.waiting.append(f"group {group} should move from node {source} to node {target}, but {why}")
+                    return
+
+    def _newcomers(self) -> Iterator[str]:
+        """Yield a text for each node whose connections are all new. One unstable link does not make a newcomer."""
+        for node, report in self._reports.items():
+            if report.connected_s and max(report.connected_s.values()) < CONNECTED_S:
+                yield _just_connected(node)
+
+    def _followers(self, group: int, leader: int) -> list[int]:
+        return [node for node in self._replicas[group] if node != leader]
+
+    def _load(self, node: int) -> int:
+        return len(self._led[node])
+
+    def _move(self, group: int, source: int, target: int, reason: Reason) -> None:
+        self.transfers.append(Transfer(group, self._replicas[group][source].term, source, target, reason))
+        self._led[source].remove(group)
+        self._led[target].append(group)
+
+
+def has_caught_up(follower: ReplicaReport, leader: ReplicaReport) -> bool:
+    """Return whether the follower could win an election and then serve requests without a noticeable delay."""
+    return follower.votes and follower.term == leader.term and leader.commit - follower.applied <= LAGGING_ENTRIES
+
+
+def _just_connected(node: int) -> str:
+    return f"node {node} has been connected for less than {CONNECTED_S:.0f} s"
