@@ -14,6 +14,7 @@ from __future__ import annotations
 import argparse
 import asyncio
 import contextlib
+import importlib.util
 import itertools
 import json
 import math
@@ -86,6 +87,10 @@ class Cluster(LocalCluster):
     def __init__(self, side: Side) -> None:
         super().__init__()
         self._side = side
+
+    def node_arguments(self, number: int) -> list[str]:
+        """Keep the leaders in place in builds that have a controller, so that both builds keep the same layout."""
+        return ["--keep-leaders"] if importlib.util.find_spec("holdfast_shard.node.controller") else []
 
     def router_arguments(self) -> list[str]:
         if not self._side.telemetry:

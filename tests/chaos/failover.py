@@ -20,6 +20,7 @@ from dataclasses import dataclass, field
 import holdfast
 from holdfast.cluster import LocalCluster
 from holdfast.errors import HoldfastError
+from loadtests.harness.leaders import leader_of
 
 from .cluster import ChaosCluster
 from .events import now
@@ -117,7 +118,7 @@ async def run(
 
 
 async def _leader(cluster: LocalCluster, number: int) -> int:
-    return (await asyncio.to_thread(cluster.status)).leaders()[1 + number % cluster.shape.groups]
+    return await asyncio.to_thread(leader_of, cluster, 1 + number % cluster.shape.groups)
 
 
 async def _ready(cluster: LocalCluster) -> None:

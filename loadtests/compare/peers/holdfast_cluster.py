@@ -9,6 +9,7 @@ from dataclasses import replace
 from importlib.metadata import version
 
 from holdfast.cluster import ClusterError, LocalCluster
+from loadtests.harness.leaders import leader_of
 from loadtests.harness.local_agent import local_agent
 
 from .base import Fault, Kind, Peer, PeerFailed, Shape, Target
@@ -49,7 +50,7 @@ class Holdfast(Peer):
 
     def fail_leader(self, number: int, fault: Fault) -> None:
         group = 1 + number % self._cluster.shape.groups
-        self._faulty_node = self._cluster.status().leaders()[group]
+        self._faulty_node = leader_of(self._cluster, group)
         self._cluster.kill(self._faulty_node, signal.SIGKILL if fault is Fault.KILL else signal.SIGSTOP)
 
     def restore(self) -> None:

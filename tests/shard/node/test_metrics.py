@@ -68,7 +68,7 @@ def total(pages: list[Page], name: str) -> float:
 
 async def test_metrics_of_remaining_nodes_show_leader_shutdown(tmp_path: Path) -> None:
     addresses, formation = formed(tmp_path, 3)
-    with running(tmp_path, 3, *LOCAL) as nodes:
+    with running(tmp_path, 3, *LOCAL, "--keep-leaders") as nodes:
         leader = await until_leads(formation, addresses)
         await operate(leader, REGISTER)
         await Caller.close_all()

@@ -52,7 +52,8 @@ class Cluster:
         formed = run("form", "--nodes", ",".join(self.addresses), *shape, "--out", str(root))
         assert formed.returncode == 0, formed.stderr
         self.formation: dict[str, Any] = json.loads((root / "formation.json").read_text())
-        self.nodes = {number: NodeProcess(root / f"node-{number}") for number in range(1, nodes + 1)}
+        # The tests talk to a leader directly and follow no redirect, so the controller must not move it.
+        self.nodes = {number: NodeProcess(root / f"node-{number}", "--keep-leaders") for number in range(1, nodes + 1)}
 
     async def leader(self) -> Caller:
         return await until_leads(self.formation, self.addresses)

@@ -25,6 +25,7 @@ from holdfast.protocol.stream import Splitter, pack
 from holdfast.protocol.tls import node_name
 from tests.support.polling import wait_until
 from tests.support.ports import free_ports
+from tests.support.steady_cluster import SteadyCluster
 
 from .running import Deployment, environment_in, formation
 from .running import holdfast as command
@@ -34,7 +35,7 @@ REFUSED, WELCOME = int(Msg.REFUSED), int(Msg.WELCOME)
 
 @pytest.fixture(scope="module")
 def secured(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
-    with LocalCluster(tmp_path_factory.mktemp("secured"), shape=Shape(3, 1, 3), tls=True) as cluster:
+    with SteadyCluster(tmp_path_factory.mktemp("secured"), shape=Shape(3, 1, 3), tls=True) as cluster:
         yield cluster
 
 
@@ -172,7 +173,7 @@ def _serial(cluster: LocalCluster, trust: ssl.SSLContext) -> str:
 
 
 async def test_certificate_reload_keeps_existing_connections(tmp_path: Path) -> None:
-    with LocalCluster(tmp_path, shape=Shape(3, 1, 3), tls=True) as cluster:
+    with SteadyCluster(tmp_path, shape=Shape(3, 1, 3), tls=True) as cluster:
         assert cluster.authority is not None
         trust = ssl.create_default_context(cafile=cluster.authority)
         first = _serial(cluster, trust)

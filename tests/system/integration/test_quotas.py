@@ -21,6 +21,7 @@ from holdfast.protocol.frames import Kind, Options, encode
 from holdfast.protocol.keys import new_key, split_key
 from holdfast.protocol.names import slot_of
 from holdfast.protocol.tenants import PLANS, KeyRole
+from loadtests.harness.leaders import leader_of
 from tests.shard.machine.driver import Op, frame, section
 from tests.shard.node.processes import Caller, operate, until_leads
 
@@ -145,7 +146,7 @@ async def test_held_quota_is_enforced_across_failover(cluster: LocalCluster) -> 
         tasks = [asyncio.create_task(crowd.go_on(name)) for name in names]
         for group in (1, 0, 2):
             await asyncio.sleep(1.0)
-            node = cluster.status().leaders()[group]
+            node = await asyncio.to_thread(leader_of, cluster, group)
             cluster.kill(node)
             await asyncio.sleep(1.5)
             await asyncio.to_thread(cluster.restart, node)

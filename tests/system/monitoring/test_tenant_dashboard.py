@@ -25,6 +25,7 @@ from holdfast import HoldfastError
 from holdfast.cluster import LocalCluster, Shape
 from holdfast.cluster.forming import free_ports
 from holdfast.cluster.server_process import ServerProcess
+from loadtests.harness.leaders import leader_of
 from tests.support.optional import needs
 from tests.system.integration.running import holdfast as command
 
@@ -152,7 +153,7 @@ def test_no_counter_falls_when_scrapes_alternate_and_servers_are_killed(shop: Sh
     first, both = shop.targets[0], cycle(shop.targets)
     for _ in range(4):
         scrape(next(both))
-    node = shop.cluster.status(PATIENCE_S).leaders()[1]
+    node = leader_of(shop.cluster, 1)
     shop.cluster.kill(node)
     shop.second.kill()
     eventually(lambda: scrape(first) != {"nodes", "routers"})

@@ -43,7 +43,10 @@ def eventually(missing: Callable[[], object]) -> None:
 
 
 class WatchedCluster(LocalCluster):
-    """A monitored cluster with the meta group and one lock group, so that some node is never a leader."""
+    """A monitored cluster with the meta group and one lock group, so that some node is never a leader.
+
+    The controller moves no leader, so that a follower stays one while a test injects a fault into it.
+    """
 
     def __init__(self, root: Path) -> None:
         super().__init__(root / "cluster", shape=Shape(groups=1), tls=True)
@@ -86,7 +89,7 @@ class WatchedCluster(LocalCluster):
 
     def node_arguments(self, number: int) -> list[str]:
         addresses = ["--listen", self.links.listen(number), "--advertise", self.links.reach(number)]
-        return [*addresses, "--metrics", self.metrics[number]]
+        return [*addresses, "--metrics", self.metrics[number], "--keep-leaders"]
 
     def _switches(self, node: int) -> Path:
         return self.root / f"faults-{node}"

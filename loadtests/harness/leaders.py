@@ -1,0 +1,17 @@
+"""Finds the leader of a group in a cluster whose controller may be moving it."""
+
+from __future__ import annotations
+
+from holdfast.cluster import LocalCluster
+
+TIMEOUT_S = 30.0
+TRIES = 10
+
+
+def leader_of(cluster: LocalCluster, group: int) -> int:
+    """Return the node that leads the group. A status that is taken during a transfer shows none, so try again."""
+    for _ in range(TRIES):
+        if leader := cluster.status(TIMEOUT_S).leaders().get(group):
+            return leader
+        cluster.ready(TIMEOUT_S)
+    raise TimeoutError(f"group {group} had no leader in {TRIES} attempts")
