@@ -166,6 +166,14 @@ spec:
             summary: Disk syncs on {{ $labels.instance }} take over 100 ms (p99).
             runbook: docs/operations/runbooks.md#holdfastslowdisk
 
+        - alert: HoldfastSlowNode
+          expr: avg_over_time(holdfast_node_slow[2m]) > 0.5
+          for: 1m
+          labels: {severity: warning}
+          annotations:
+            summary: Node {{ $labels.instance }} is much slower than the other nodes and should lead no group.
+            runbook: docs/operations/runbooks.md#holdfastslownode
+
         - alert: HoldfastSlowEventLoop
           expr: instance:holdfast_event_loop_late_seconds:p99_2m > 0.25
           for: 3m

@@ -42,6 +42,7 @@ class Promise(enum.StrEnum):
     LEADER = "an election has one leader, with the value that it proclaimed"
     TREE = "a tree lock excludes those above and below it"
     GATE = "a gate passes no token lower than one that has passed"
+    STEADY = "leaders spread and leave a slow node, and otherwise stay where they are"
     DEADLOCK = "only a confirmed cycle of waits that cannot end is reported as a deadlock"
 
 

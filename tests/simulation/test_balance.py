@@ -137,3 +137,18 @@ def test_late_or_repeated_transfer_has_no_effect(scene: Scene) -> None:
     for _ in range(2):
         order(term)
         assert (replica.leader, replica.term) == (target, term + 1)
+
+
+@pytest.mark.long
+def test_transfers_do_not_extend_a_lease(scene: Scene) -> None:
+    """The group clock, by which leases expire, loses only the time of the elections."""
+    group, readings = scene.run.watch.group_of("held-0"), []
+    for _ in range(8):
+        scene.within(0.45)
+        replica = next(each for each in scene.replicas() if each.group == group and each.ready)
+        machine = scene.nodes[replica.me - 1]
+        elapsed_ms = replica.elapsed_ms(machine.process.clock_s())
+        readings.append(scene.world.now - machine.node.engine.machines[group].reading_ms(elapsed_ms) / 1000)
+        transfer = Transfer(group, replica.term, replica.me, replica.peers[0], "balance")
+        machine.process.call(machine.node.executor.execute, Steps((transfer,)))
+    assert readings[-1] - readings[0] < 0.25

@@ -19,6 +19,7 @@ from holdfast_shard.raft.log import Durability
 STALL_S = 0.5
 BETWEEN_STALLS_S = 0.7
 APPLY_EVERY_S = 0.5
+DELAY_S = 0.2
 
 
 def stall_syncs(switch: Path) -> None:
@@ -32,6 +33,17 @@ def stall_syncs(switch: Path) -> None:
         sync(descriptor)
 
     append_file._sync_data = stalling
+
+
+def delay_every_sync(switch: Path) -> None:
+    sync = append_file._sync_data
+
+    def delayed(descriptor: int) -> None:
+        if switch.exists():
+            time.sleep(DELAY_S)
+        sync(descriptor)
+
+    append_file._sync_data = delayed
 
 
 def slow_down_applying(switch: Path) -> None:
@@ -68,6 +80,7 @@ def advance_clock(switch: Path) -> None:
 if __name__ == "__main__":
     switches = Path(sys.argv[1])
     stall_syncs(switches / "slow disk")
+    delay_every_sync(switches / "slow node")
     slow_down_applying(switches / "slow apply")
     skip_entries(switches / "skip an entry")
     advance_clock(switches / "wrong clock")

@@ -38,6 +38,13 @@ def test_alerts_fire_for_slow_disk_and_wrong_clock(cluster: WatchedCluster) -> N
         cluster.status_says(0, *(f"node {node} has a {what}" for what in ("slow disk", "slow event", "wrong clock")))
 
 
+def test_alert_fires_for_node_that_is_much_slower_than_the_others(cluster: WatchedCluster) -> None:
+    node = cluster.follower()
+    with cluster.expecting("HoldfastSlowNode"), cluster.fault(node, "slow node"):
+        cluster.fires("HoldfastSlowNode", instance=cluster.metrics[node])
+        cluster.status_says(0, f"node {node} is slow and should lead no group: its syncs take")
+
+
 def test_alerts_fire_for_diverged_replica_and_restore_from_backup(cluster: WatchedCluster) -> None:
     assert not cluster.query("max_over_time(group:holdfast_digests_differ:bool[1h]) > 0"), "no other fault looks so"
     node = cluster.follower()

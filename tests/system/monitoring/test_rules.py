@@ -70,6 +70,7 @@ CASES = [
     ("AgentDisconnected", 120, 0, {"holdfast_agent_upstream_connected": gauge(1, 0)}),
     ("RedisUnreachable", 180, 0, {"holdfast_redis_shared": gauge(1, 0)}),
     ("SlowDisk", 180, 120, histogram("holdfast_sync_seconds", 0.1)),
+    ("SlowNode", 120, 90, {"holdfast_node_slow": gauge(0, 1)}),
     ("SlowEventLoop", 180, 120, histogram("holdfast_event_loop_late_seconds", 0.25)),
     ("ClockWrong", 180, 0, {"holdfast_clock_ahead_seconds": gauge(1, -1.1)}),
     ("CertificateUnusable", 180, 0, {"holdfast_certificate_reload_errors": gauge(0, 1)}),

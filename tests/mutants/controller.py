@@ -1,0 +1,58 @@
+"""Seeded bugs of the controller, which spreads leaders and takes them off slow nodes."""
+
+from __future__ import annotations
+
+from math import inf
+
+from holdfast_shard.node import executor, planning
+from holdfast_shard.node.control_messages import History, Transfer
+from holdfast_shard.node.engine_loop import EngineLoop
+from holdfast_shard.node.executor import StepExecutor
+
+from .mutant import Apply, Mutant, Promise, Selection, patch
+
+_PLANNING = Selection(("tests/shard/node/test_planning.py",))
+
+
+def _simulated(test: str) -> Selection:
+    return Selection((f"tests/simulation/test_balance.py::{test}",))
+
+
+def _ignores_the_term(self: StepExecutor, transfer: Transfer) -> bool:
+    return self._engine.host.replicas[transfer.group].proposes
+
+
+def _does_not_write_the_time(self: EngineLoop, group: int, target: int) -> None:
+    self.host.transfer(group, target, self._now())
+    self.wake()
+
+
+def _mutant(name: str, apply: Apply, catcher: Selection = _PLANNING) -> Mutant:
+    return Mutant(f"controller: {name}", Promise.STEADY, apply, (catcher,))
+
+
+MUTANTS = (
+    _mutant("a busy machine makes nodes slow", patch(planning, "SLOW_FACTOR", 0)),
+    _mutant("small differences make a node slow", patch(planning, "SLOW_S", 0.0)),
+    _mutant("a slow node keeps its groups", patch(planning, "SLOW_S", inf)),
+    _mutant("one sample makes a node slow", patch(executor, "SAMPLES_MIN", 1)),
+    _mutant("a node leads as soon as it has recovered", patch(planning, "RECOVERED_S", 0.0)),
+    _mutant("a node leads as soon as it has connected", patch(planning, "CONNECTED_S", 0.0)),
+    _mutant("a node leads before it has caught up", patch(planning, "has_caught_up", lambda *_: True)),
+    _mutant("a group moves again at once", patch(planning, "MOVE_EVERY_S", 0.0)),
+    _mutant(
+        "a late transfer is executed",
+        patch(StepExecutor, "is_current", _ignores_the_term),
+        _simulated("test_late_or_repeated_transfer_has_no_effect"),
+    ),
+    _mutant(
+        "a transfer moves deadlines",
+        patch(EngineLoop, "transfer", _does_not_write_the_time),
+        _simulated("test_transfers_do_not_extend_a_lease"),
+    ),
+    _mutant(
+        "the history is lost",
+        patch(StepExecutor, "history", lambda _: History()),
+        _simulated("test_slow_controller_hands_over_everything_and_leads_again_a_minute_after_it_recovers"),
+    ),
+)
