@@ -137,7 +137,7 @@ class ClientCore(Runtime):
         self.watched_names = 0
         """The total number of lock names that this client's watches track."""
         self._watching: dict[int, Receiver] = {}
-        self._received_ms = self.now_ms
+        self._received_ms = self._pinged_ms = self.now_ms
         self._listens = False
         """Whether a message from the router was expected at the last liveness check."""
 
@@ -440,18 +440,21 @@ class ClientCore(Runtime):
         self.wake(self._next_due_ms(now_ms))
 
     def _listen(self, now_ms: float) -> None:
-        """Ping a silent router, and disconnect if it stays silent. A suspended router process keeps its connections
-        open."""
+        """Ping a silent router, and disconnect if it does not respond. A suspended router keeps its connections open.
+
+        Silence alone proves nothing, because a router sends nothing to a client that only waits for a lock.
+        """
         groups = self._active_groups()
         busy = bool(self.watches) or any(group.busy for group in groups)
         before, self._listens = self._listens, self.connected and (busy or any(group.tickets for group in groups))
         silence_ms = SILENCE_MS if busy else WAITING_SILENCE_MS
         if not (before and self._listens):
             self._received_ms = now_ms  # Time without pending requests does not count as silence.
-        elif now_ms - self._received_ms > silence_ms + DEAD_MS:
+        elif self._pinged_ms > self._received_ms and now_ms - self._pinged_ms >= DEAD_MS:
             self._received_ms = now_ms
             self.driver.drop("the router is not responding")
-        elif now_ms - self._received_ms > silence_ms:
+        elif self._pinged_ms <= self._received_ms < now_ms - silence_ms:
+            self._pinged_ms = now_ms
             self.driver.send(Msg.PING, 0, 0, b"")
 
     def _next_due_ms(self, now_ms: float) -> float:

@@ -808,6 +808,24 @@ def test_silent_router_is_pinged_and_then_dropped(world: World, peer: Peer) -> N
     assert peer.drops == ["the router is not responding"]
 
 
+@pytest.mark.parametrize("silent_ms", [3900, 7000])
+def test_router_that_was_silent_during_a_wait_is_pinged_before_it_is_dropped(
+    world: World, peer: Peer, other: Peer, silent_ms: int
+) -> None:
+    held(other.lock(A, ttl_ms=3_600_000))
+    peer.lock(A, ttl_ms=3_600_000, wait_ms=60_000).acquire()
+    world.settle()
+    peer.core.advance()
+    world.now_ms += silent_ms
+    peer.lock(B).acquire()
+    world.flush()
+
+    peer.core.advance()
+
+    assert peer.drops == []
+    assert Msg.PING in [kind for kind, _, _, _ in peer.up]
+
+
 def test_router_is_not_pinged_without_pending_requests(world: World, peer: Peer) -> None:
     held(peer.lock(A, ttl_ms=3_600_000))
     for _ in range(200):
