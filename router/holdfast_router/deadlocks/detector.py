@@ -92,8 +92,8 @@ class Deadlocks:
         assert principal is not None, "requests are accepted only after the handshake"
         tenant = principal.tenant
         try:
-            self._charge(tenant, 1 + len(body) // BYTES_PER_OPERATION)
             check_tenant(tenant)
+            self._charge(tenant, 1 + len(body) // BYTES_PER_OPERATION)
             check_permission(principal, KeyRole.LOCKS)
             if len(body) > REPORT_BYTES_MAX:
                 raise TooLarge(f"a report of waits must be at most {REPORT_BYTES_MAX} bytes, got {len(body)}")

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Hashable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Final, TypeVar
+from typing import Final, NamedTuple, TypeVar
 
 from holdfast.protocol.deadlocks import Wait
 from holdfast.protocol.frames import HolderView, LockView, Mode, WaiterView
@@ -23,6 +23,17 @@ class LockState:
     view: LockView
     first: WaiterView | None = None
     """The head of the queue, if it is known. No other waiter is granted the lock before it."""
+
+
+class _Request(NamedTuple):
+    """What a wait requests. Equal requests have the same blockers, so they share one node of the graph.
+
+    Otherwise the number of edges would be the number of a lock's waiters times the number of its holders.
+    """
+
+    name: str
+    mode: int
+    permits: int = 0
 
 
 Cycle = list[tuple[Wait, list[str]]]
@@ -74,10 +85,10 @@ class _Relatives:
             for folder in _folders(name):
                 self._below[folder].append(name)
 
-    def of(self, wait: Wait) -> list[str]:
-        names = [wait.name]
-        if wait.mode in _TREE_MODES:
-            names += [*_folders(wait.name), *self._below.get(wait.name, ())]
+    def of(self, request: _Request) -> list[str]:
+        names = [request.name]
+        if request.mode in _TREE_MODES:
+            names += [*_folders(request.name), *self._below.get(request.name, ())]
         return [name for name in names if name in self._held]
 
 
@@ -87,13 +98,16 @@ def _folders(name: str) -> list[str]:
 
 def suspects(waits: Mapping[int, Wait]) -> list[tuple[list[int], set[str]]]:
     """Return each set of waits that forms a cycle according to the reports alone, with the names that it involves."""
-    edges: defaultdict[int | str, list[int | str]] = defaultdict(list)
+    edges: defaultdict[int | str | _Request, list[int | str | _Request]] = defaultdict(list)
     for wait in waits.values():
         for name, _ in wait.holds:
             edges[name].append(wait.id)
     relatives = _Relatives(name for name in edges if isinstance(name, str))
     for wait in waits.values():
-        edges[wait.id] += relatives.of(wait)
+        request = _Request(wait.name, wait.mode)
+        edges[wait.id].append(request)
+        if request not in edges:
+            edges[request] += relatives.of(request)
     found = []
     for component in cycles_in(edges):
         members = [node for node in component if isinstance(node, int)]
@@ -105,19 +119,26 @@ def suspects(waits: Mapping[int, Wait]) -> list[tuple[list[int], set[str]]]:
 def deadlocks(waits: Sequence[Wait], locks: Mapping[str, LockState]) -> list[Cycle]:
     """Return the cycles among the waits that cannot end even if all other holders release their locks."""
     stuck = {wait.id: wait for wait in waits if wait.name in locks and locks[wait.name].view.waiters}
+    requests = {number: _Request(wait.name, wait.mode, wait.permits) for number, wait in stuck.items()}
     relatives = _Relatives(locks)
     while True:
         pinned = _pinned(stuck.values(), locks)
-        blockers = {wait.id: _blockers(wait, relatives.of(wait), locks, pinned) for wait in stuck.values()}
+        blockers = {
+            request: _blockers(request, relatives.of(request), locks, pinned)
+            for request in {requests[number] for number in stuck}
+        }
         if all(blockers.values()):
             break
-        stuck = {number: wait for number, wait in stuck.items() if blockers[number]}
-    edges = {number: sorted({other for _, other in found}) for number, found in sorted(blockers.items())}
+        stuck = {number: wait for number, wait in stuck.items() if blockers[requests[number]]}
+    edges: dict[int | _Request, Sequence[int | _Request]] = {number: [requests[number]] for number in sorted(stuck)}
+    for request, found in blockers.items():
+        edges[request] = sorted({other for _, other in found})
     cycles = []
-    for members in cycles_in(edges):
+    for component in cycles_in(edges):
+        members = [node for node in component if isinstance(node, int)]
         blocking: defaultdict[int, set[str]] = defaultdict(set)
-        for member in members:
-            for name, other in blockers[member]:
+        for request in {requests[member] for member in members}:
+            for name, other in blockers[request]:
                 blocking[other].add(name)
         cycles.append([(stuck[member], sorted(blocking[member])) for member in members])
     return cycles
@@ -142,15 +163,17 @@ def _pinned(waits: Iterable[Wait], locks: Mapping[str, LockState]) -> _Pinned:
     }
 
 
-def _blockers(wait: Wait, names: list[str], locks: Mapping[str, LockState], pinned: _Pinned) -> list[tuple[str, int]]:
-    """Return the lock name and the wait's id for each pinned hold that keeps ``wait`` from being granted."""
-    state, mode = locks[wait.name], _TREE_MODES.get(wait.mode, wait.mode)
+def _blockers(
+    request: _Request, names: list[str], locks: Mapping[str, LockState], pinned: _Pinned
+) -> list[tuple[str, int]]:
+    """Return the lock name and the wait's id for each pinned hold that keeps ``request`` from being granted."""
+    state, mode = locks[request.name], _TREE_MODES.get(request.mode, request.mode)
     found = []
     for name in names:
-        holds = [(holder, waits) for holder, waits in pinned[name] if name == wait.name or holder.tree]
+        holds = [(holder, waits) for holder, waits in pinned[name] if name == request.name or holder.tree]
         holders = [holder for holder, _ in holds]
-        is_blocked = not _fits(mode, wait.permits, holders, state.view.capacity)
-        if name == wait.name and state.first is not None:
+        is_blocked = not _fits(mode, request.permits, holders, state.view.capacity)
+        if name == request.name and state.first is not None:
             is_blocked |= not _fits(state.first.mode, state.first.permits, holders, state.view.capacity)
         if is_blocked:
             found += [(name, other) for _, waits in holds for other in waits]

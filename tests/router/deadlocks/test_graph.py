@@ -52,6 +52,22 @@ def test_only_waits_that_cannot_end_are_a_deadlock(waits, locks, expected):
     assert all(cycle in suspected for cycle in expected)
 
 
+def test_many_waiters_for_one_lock_need_a_linear_number_of_edges(monkeypatch):
+    sizes, cycles_in = [], graph.cycles_in
+    monkeypatch.setattr(
+        graph, "cycles_in", lambda edges: sizes.append(sum(map(len, edges.values()))) or cycles_in(edges)
+    )
+    numbers = range(1, 201)
+    upgrades = [wait(number, "a", ("a", number)) for number in numbers]
+    trees = {number: wait(number, "{t}", (f"{{t}}/{number}", number), mode=Mode.TREE) for number in numbers}
+
+    (cycle,) = graph.deadlocks(upgrades, {"a": lock(*numbers, mode=Mode.SHARED)})
+    ((members, _),) = graph.suspects(trees)
+
+    assert len(cycle) == len(members) == len(numbers)
+    assert max(sizes) <= 3 * len(numbers)
+
+
 def test_cycles_of_random_graphs_are_the_sets_of_mutually_reachable_nodes():
     rng = random.Random(1)
     for _ in range(200):
