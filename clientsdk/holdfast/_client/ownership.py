@@ -146,6 +146,8 @@ def _is_kept(hold: AnyHold, wanted: str, job: list[FrameType] | None) -> bool:
     try:
         if type(lock) not in weakref.ProxyTypes:  # The program has dropped the lock object.
             return not lock._is_named
+        if lock._is_named and not lock.in_block:  # The program may have passed the LockID to another process.
+            return False
         if job is not None and not _is_used_by(job, lock):
             return False
         # A loop that acquires a permit for each task that it starts is a common way to limit concurrency.

@@ -143,6 +143,17 @@ async def permit_passed_to_a_task(client, name, over):
             group.create_task(work(await client.semaphore(name, 1).acquire()))
 
 
+async def lock_passed_by_its_id(client, name, over):
+    async def work(lock_id):
+        await over.wait()
+        await client.release(lock_id)
+
+    async with asyncio.TaskGroup() as group:
+        for _ in range(2):
+            lock = await client.lock(name).acquire()
+            group.create_task(work(lock.id))
+
+
 async def lock_that_expires(client, name, over):
     first = await client.lock(name, renew=False, ttl=100).acquire()
     release = asyncio.create_task(over.wait())
@@ -151,7 +162,10 @@ async def lock_that_expires(client, name, over):
         await release
 
 
-NO_CYCLES = [tasks_that_share_a_client, permit_of_a_running_task, permit_passed_to_a_task, lock_that_expires]
+NO_CYCLES = [
+    tasks_that_share_a_client, permit_of_a_running_task, permit_passed_to_a_task, lock_passed_by_its_id,
+    lock_that_expires,
+]  # fmt: skip
 
 
 def own_lock_in_a_thread(client, name):
