@@ -52,6 +52,8 @@ class LockLink(Protocol):
     def reporter(self) -> Reporter | None: ...
     @property
     def releases_lazily(self) -> bool: ...
+    @property
+    def note_own_hold(self) -> Callable[[LockTimeout, object, bytes], None] | None: ...
     async def ask(
         self, kind: Kind, name: str, token: int = 0, options: Options | None = None, group: GroupClient | None = None
     ) -> Answer: ...
@@ -365,10 +367,9 @@ class BaseLock(Shared[Taker]):
     def _withdraw(self, hold: BackendHold, error: BaseException) -> None:
         """Clean up after an acquire that has failed or was interrupted."""
         hold.give_up()
-        if isinstance(error, LockTimeout) and error.holder_token and self._taker is not None:
-            note_own_hold = getattr(self._link, "note_own_hold", None)  # set by deadlocks.register
-            if note_own_hold is not None:
-                note_own_hold(error, self._taker, hold.core.signing_key)
+        note_own_hold = self._link.note_own_hold
+        if note_own_hold and isinstance(error, LockTimeout) and error.holder_token and self._taker is not None:
+            note_own_hold(error, self._taker, hold.core.signing_key)
         if self._link.reporter is not None:
             self._link.reporter.not_acquired(error)
 

@@ -47,10 +47,9 @@ def check_on_deadlock(on_deadlock: object) -> None:
         raise InvalidArgument(f"on_deadlock must be 'warn' or 'raise', got {on_deadlock!r}")
 
 
-def register(link: Any) -> None:
+def register(link: object) -> None:
     """Include the locks of this transport's core in the reports of all clients of the same tenant."""
     _links[id(link)] = link
-    link.note_own_hold = note_own_hold
 
 
 def _cores() -> list[Core]:
@@ -93,6 +92,7 @@ def watch_deadlocks(link: Connector, on_deadlock: OnDeadlock) -> None:
     """Make a new transport report its waits."""
     reporter = link.wait_reporter = WaitReporter(link, may_fail=on_deadlock == "raise")
     link.core.on_queued, link.core.on_deadlock = reporter.start, reporter.notified
+    link.note_own_hold = note_own_hold
     register(link)
     if isinstance(link, LinkWithAgent):
         reporter.agent, link.agent.on_acquires = link.agent.core, reporter.start

@@ -84,6 +84,7 @@ class AgentLink:
     says_farewell = True
     releases_lazily = False
     waiter = Answered
+    note_own_hold = staticmethod(deadlocks.note_own_hold)
 
     def __init__(
         self, address: Address, api_key: str, timeout_s: float, service: ProcessClient, telemetry: Telemetry | bool

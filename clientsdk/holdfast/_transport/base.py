@@ -27,6 +27,7 @@ from holdfast.errors import (
     ClientClosed,
     Forbidden,
     HoldfastError,
+    LockTimeout,
     Throttled,
     Unauthenticated,
     Unavailable,
@@ -110,6 +111,9 @@ class Connector:
 
     wait_reporter: object = None
     """The client's part of deadlock detection (``holdfast._client.deadlocks``), if it has one."""
+
+    note_own_hold: Callable[[LockTimeout, object, bytes], None] | None = None
+    """A function that adds to a timeout's message that the caller holds the lock itself. Deadlock detection sets it."""
 
     releases_lazily = True
     """Whether ``release="lazy"`` has an effect. It must not if the client also acquires locks through the agent's own
