@@ -367,11 +367,15 @@ class BaseLock(Shared[Taker]):
     def _withdraw(self, hold: BackendHold, error: BaseException) -> None:
         """Clean up after an acquire that has failed or was interrupted."""
         hold.give_up()
+        self._note_own_hold(error, hold)
+        if self._link.reporter is not None:
+            self._link.reporter.not_acquired(error)
+
+    def _note_own_hold(self, error: BaseException, hold: BackendHold) -> None:
+        """Say so in a timeout of ``hold`` if the calling task or thread holds the lock itself."""
         note_own_hold = self._link.note_own_hold
         if note_own_hold and isinstance(error, LockTimeout) and error.holder_token and self._taker is not None:
             note_own_hold(error, self._taker, hold.core.signing_key)
-        if self._link.reporter is not None:
-            self._link.reporter.not_acquired(error)
 
     def _lost_at_once(self) -> LockLost | NotHeld:
         """Release a lock that was granted and lost again before the caller ran, and return the error to raise."""

@@ -151,6 +151,21 @@ def test_timeout_says_whether_the_calling_thread_holds_the_lock(service, urls, w
                 assert pool.submit(attempt).result() == (False, False)
 
 
+@pytest.mark.parametrize("wait", [0, 1])
+def test_timeout_of_a_lock_set_says_whether_the_calling_thread_holds_the_lock(service, urls, way, wait):
+    name = f"set/{way}/{wait}"
+
+    def attempt():
+        with pytest.raises(holdfast.LockTimeout) as caught, client.lock_all([f"a/{name}", name], wait=wait):
+            pass
+        return caught.value.name, caught.value.holder, caught.value.held_by_caller
+
+    with holdfast.sync.connect(urls[way], service.api_key, process=BILLING) as client, client.lock(name):
+        assert attempt() == (name, BILLING, True)
+        with ThreadPoolExecutor(1) as pool:
+            assert pool.submit(attempt).result() == (name, BILLING, False)
+
+
 def test_http_header_describes_locks_and_sessions(service, reader):
     with httpx.Client(base_url=service.http_url, headers={"Authorization": f"Bearer {service.api_key}"}) as http:
         described = {"Holdfast-Process": HEADER}

@@ -108,8 +108,9 @@ class LockSetSteps(RecipeSteps):
         attempts: list[Attempt] = []
         try:
             await parallel.acquire("lock_all", self._name, partial(self._acquire_all, parallel, attempts, limit))
-        except BaseException:
+        except BaseException as error:
             _give_back(attempts, 0)
+            self._note_own_hold(error, self._hold)
             raise
         self._holds = [attempt.hold for attempt in attempts]
         for hold in reversed(self._holds):
