@@ -116,6 +116,28 @@ def test_group_without_responding_replica_is_reported(
     assert told_of(given, monkeypatch, capfd) == (1, "holdfast: group 2 has no ready leader\n")
 
 
+def test_leader_that_is_being_moved_is_no_problem(monkeypatch, capfd):
+    moving = cluster(9)
+    moving.nodes[0].groups[0].ready = False
+    assert told_of(moving, monkeypatch, capfd)[0] == 1
+    responses = iter([moving, cluster(9)])
+    monkeypatch.setattr(status, "fetch_status", lambda *_: next(responses))
+    assert run_program(["status"]) == 0
+
+
+def test_slow_node_is_a_warning_and_details_show_what_the_controller_waits_for(monkeypatch, capfd):
+    given = cluster(9)
+    given.nodes[0].slow = "its syncs take 200 ms"
+    given.nodes[1].controls, given.nodes[1].waiting = True, ["group 1 should leave the slow node 1"]
+    warning = "holdfast: warning: node 1 is slow and should lead no group: its syncs take 200 ms\n"
+    assert told_of(given, monkeypatch, capfd) == (0, warning)
+    run_program(["status", "--details"])
+    assert capfd.readouterr().out.splitlines()[-2:] == [
+        "The controller runs on node 2. Leaders: 1 on node 1, 0 on node 2.",
+        "Waiting: group 1 should leave the slow node 1.",
+    ]
+
+
 def test_piped_output_omits_details_unless_they_are_requested(
     monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
 ) -> None:

@@ -139,6 +139,13 @@ class Logs:
                 return proposal
 
             service._propose = proposing  # type: ignore[assignment]
+        transfer = node.engine.transfer
+
+        def transferring(group: int, target: int) -> None:
+            self._world.count("state: leader moved by the controller")
+            transfer(group, target)
+
+        node.engine.transfer = transferring  # type: ignore[method-assign]
         journal = node.engine.journal
         if journal.torn is not None:
             self._world.count("state: torn tail cut")

@@ -116,6 +116,13 @@ def _only_simulated_clocks(world: World) -> Iterator[None]:
         yield
 
 
+def _hurried_controller(plan: Plan) -> contextlib.AbstractContextManager[object]:
+    """Shorten the controller's waits in every third run, so that it moves leaders while the faults last."""
+    if plan.seed % 3 != 2:
+        return contextlib.nullcontext()
+    return mock.patch.multiple("holdfast_shard.node.planning", CONNECTED_S=0.5, MOVE_EVERY_S=2.0, RECOVERED_S=2.0)
+
+
 @cache
 def formation_of(count: int, groups: int, total: int, level: int, doomed: int | None) -> Formation:
     """Return a formation with fixed identities and keys in place of random ones, so that runs are reproducible.
@@ -183,7 +190,7 @@ class Run:
     def judge(self) -> Verdict:
         violation: Violation | None = None
         try:
-            with self.simulated():
+            with self.simulated(), _hurried_controller(self.plan):
                 self._go()
         except Violation as error:
             violation = error

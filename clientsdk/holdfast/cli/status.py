@@ -56,6 +56,10 @@ def status(
     fetch = partial(fetch_status, address, key)
     with credentials.naming_variable(found, key):
         cluster = fetch()
+        if any(each.kind == "leaderless" for each in find_troubles(cluster)):
+            # The controller may be moving the leader, which takes a few milliseconds.
+            time.sleep(LOOK_AGAIN_S)
+            cluster = fetch()
     troubles = [each.text for each in (*find_troubles(cluster), *_behind(cluster, fetch))]
     warnings = [each.text for each in find_warnings(cluster)]
     if as_json:
