@@ -391,7 +391,7 @@ class Router:
         self.tracer.forget(deleted)
         self.deadlocks.forget(deleted)
         self.operations.forget(deleted)
-        self._node_connections.keep({node.node: node.address for node in record.nodes})
+        self._node_connections.keep({node.node: node.address for node in record.nodes}, record.version)
         self._groups.add(group.group for group in record.groups)
         if record.table.version != self._table_version:
             self._table_version = record.table.version

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 
 from holdfast.core.clocks import JUMP_MS
 from holdfast_shard.formation import fill_directory, renew_formation, replaced_formation
+from holdfast_shard.node.members import MEMBERS_FILE
 from holdfast_shard.raft import MultiRaftHost, NotLeader
 from tests.simulation.disk import SimDisk
 from tests.simulation.plan import Fault
@@ -197,6 +198,17 @@ class Nemesis:
         node = self._leader(fault) if fault.amount < 0.7 else self._node(fault)
         node.terminate()
         self._after(1.5 + fault.seconds, self._start, node)
+
+    def move_node(self, fault: Fault) -> None:
+        """Restart a node at a new address. Its ``members.json`` is sometimes lost or damaged as well."""
+        node = self._node(fault)
+        self._kill([node], fault, power=fault.second % 2 == 1)
+        node.port += 1
+        if fault.amount > 0.6 and node.disk.on_change is None and node.disk.exists(MEMBERS_FILE):
+            if fault.amount > 0.8:
+                node.disk.remove(MEMBERS_FILE)
+            else:
+                node.disk.rot(MEMBERS_FILE, fault.second * len(node.disk.read(MEMBERS_FILE)) // 12)
 
     def pause_node(self, fault: Fault) -> None:
         self._pause(self._node(fault), fault)

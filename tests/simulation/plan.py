@@ -206,6 +206,10 @@ OUTAGES_FROM = 400
 OUTAGE_SHARE = 0.1
 FAILURES = ("kill", "power", "cut")
 
+MOVES_FROM = 30
+"""The first seed in which nodes may change their addresses."""
+MOVES_SHARE = 0.3
+
 RECIPES_FROM = 30
 """The first seed that may use recipes. The mutants of ordinary locks are searched for with lower seeds."""
 RECIPES_SHARE = 0.5
@@ -309,7 +313,20 @@ def make_plan(seed: int) -> Plan:
     outages = random.Random(f"{seed}/outage")
     if seed >= OUTAGES_FROM and outages.random() < OUTAGE_SHARE:
         plan = with_outage(plan, Outage(outages.randrange(3), outages.choice(FAILURES), outages.random() < 0.5))
+    moves = random.Random(f"{seed}/moves")
+    if seed >= MOVES_FROM and plan.nodes > 1 and plan.outage is None and moves.random() < MOVES_SHARE:
+        plan = _with_moves(plan, moves, lasts)
     return plan
+
+
+def _with_moves(plan: Plan, chance: random.Random, lasts: float) -> Plan:
+    """Add changes of address. One node stays, because a restarted router needs one right address in its formation."""
+    movers = chance.sample(range(plan.nodes), plan.nodes - 1)
+    moves = [
+        replace(_fault(chance, lasts), what="move_node", first=chance.choice(movers), seconds=round(chance.random(), 3))
+        for _ in range(chance.randint(1, 4))
+    ]
+    return replace(plan, faults=(*plan.faults, *moves))
 
 
 def with_outage(plan: Plan, outage: Outage) -> Plan:

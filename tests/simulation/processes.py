@@ -111,6 +111,8 @@ class NodeMachine(Machine):
     ) -> None:
         super().__init__(world, f"node{number}")
         self.number = number
+        self.port = NODE_PORT
+        """The port on which the next process listens."""
         self.disk = SimDisk(seed=self.chance.getrandbits(32), sector_bytes=SECTOR_BYTES)
         fill_directory(self.disk, formation, number)
         self.node: Node | None = None
@@ -132,7 +134,7 @@ class NodeMachine(Machine):
             self.world.stream(f"engine of {process.name}"),
         )
         try:
-            self.node = Node(environment, config=CONFIG)
+            self.node = Node(environment, f"{self.host}:{self.port}", config=CONFIG)
             self._on_start(self)
             await self.node.run()
             self.node.heed_signals()

@@ -188,7 +188,9 @@ class Tally(msgspec.Struct):
         """Return the states that too few runs reached, or an empty list if there are too few runs to judge."""
         if self.seeds < 5 / SHARE_MIN:
             return []
-        wanted = [f"state: {state}" for state in STATES] + [f"fault: {kind}" for kind in (*FAULT_KINDS, "flaky")]
+        wanted = [f"state: {state}" for state in STATES] + [
+            f"fault: {kind}" for kind in (*FAULT_KINDS, "flaky", "move_node")
+        ]
         return [what for what in wanted if self.reached.get(what, 0) < self.seeds * SHARE_MIN]
 
 

@@ -89,6 +89,8 @@ class Msg(enum.IntEnum):
     """SDK to router, if its WELCOME has ``finds_deadlocks``: :class:`holdfast.protocol.deadlocks.WaitReport`."""
     DEADLOCK = 31
     """Router to an SDK that has sent WAITS: :class:`holdfast.protocol.deadlocks.DeadlockNotice`."""
+    MEMBERS = 40
+    """Node to node and node to router, at every change: :class:`holdfast.servers.address_book.Addresses`."""
 
 
 class Role(enum.StrEnum):
@@ -121,6 +123,11 @@ class Hello(Struct, array_like=True):
     """The sending node's wall clock in Unix milliseconds, or 0 if not reported."""
     process: bytes = b""
     """A client's packed :class:`holdfast.protocol.process_info.ProcessInfo`."""
+    to: int = 0
+    """The node that the sending server wants to reach, or 0 for any. Another node sends WELCOME and disconnects."""
+    address: str = ""
+    """The sending node's own address. A node that sets it accepts MEMBERS messages."""
+    address_version: int = 0
 
     def __repr__(self) -> str:
         return redacted(self, "key")
@@ -144,6 +151,8 @@ class Welcome(Struct, array_like=True):
     """Whether the router accepts WAITS messages."""
     counts_refusals: bool = False
     """Whether the router accepts REJECTED messages."""
+    members: bytes = b""
+    """The body of a MEMBERS message. A node that sets it accepts such messages."""
 
     def __repr__(self) -> str:
         return redacted(self, "signing_key")

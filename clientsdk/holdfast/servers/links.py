@@ -5,9 +5,10 @@ from __future__ import annotations
 import asyncio
 import logging
 import random
+import ssl
 from collections.abc import Callable
 
-from holdfast.protocol.errors import BadMessage, HoldfastError
+from holdfast.protocol.errors import BadMessage, HoldfastError, WrongCluster
 from holdfast.protocol.frames import UNREADABLE, encode
 from holdfast.protocol.limits import LINK_DIAL_S, LINK_RETRY_S_MAX, LINK_RETRY_S_MIN
 from holdfast.protocol.messages import Hello, Msg, Welcome, decode_refusal, decode_welcome
@@ -33,6 +34,8 @@ class Dialer:
     ``on_welcome`` may raise a :class:`HoldfastError` if the wrong server responded. ``on_trouble`` receives the reason
     for a failure, at most once per ``LINK_COMPLAINT_S`` for each reason; a clean close by the peer is not a failure.
     ``hello`` and ``tls`` are called for each attempt. If ``tls`` returns None, the connection is plaintext.
+    ``on_wrong_server`` is called after each attempt that reached a server other than the intended one.
+    ``delay_s`` is an additional wait before the first attempt, and after a connection has ended.
     """
 
     def __init__(
@@ -45,7 +48,13 @@ class Dialer:
         on_message: Callable[[Connection, int, int, int, bytes], None],
         on_closed: Callable[[Connection], None],
         on_trouble: Callable[[str], None],
+        on_wrong_server: Callable[[], None] = lambda: None,
+        delay_s: float = 0.0,
     ) -> None:
+        self.address = ""
+        """The address of the current attempt."""
+        self._on_wrong_server = on_wrong_server
+        self._delay_s = delay_s
         self._address = address
         self._tls = tls
         self._hello = hello
@@ -62,13 +71,17 @@ class Dialer:
     async def run(self) -> None:
         pause_s = LINK_RETRY_S_MIN
         while True:
+            if self._delay_s and (self._welcomed or not self.address):
+                await asyncio.sleep(self._delay_s)
             self._welcomed = False
-            address = self._address()
+            address = self.address = self._address()
             try:
                 trouble = await self._dial(address)
             except (OSError, ValueError, OverflowError) as error:
                 # Keep retrying even if the address is invalid, because it may be corrected in the meta group.
                 trouble = error
+            if isinstance(trouble, WrongCluster | ssl.SSLCertVerificationError):
+                self._on_wrong_server()
             if trouble is not None:
                 self._complain(address, trouble)
             if self._welcomed:
@@ -128,7 +141,7 @@ class Dialer:
             self._welcomed = True
             if self._has_complained:
                 self._has_complained = False
-                log.info("connected again", extra={"address": self._address()})
+                log.info("connected again", extra={"address": self.address})
             greeted.set()
             connection.watch()
 

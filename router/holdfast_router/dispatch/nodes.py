@@ -31,6 +31,7 @@ from holdfast.protocol.messages import (
 )
 from holdfast.protocol.stream import Connection
 from holdfast.protocol.tls import Certificates, node_name
+from holdfast.servers.address_book import AddressBook, decode_addresses
 from holdfast.servers.links import Dialer
 
 from ..peers import Peers
@@ -73,22 +74,33 @@ class NodeConnections:
         self._on_refused = on_refused
         self._on_events = on_events
         self._on_watched = on_watched
-        self._addresses: dict[int, str] = {}
+        self._book = AddressBook(self._redial)
         self._dialers: dict[int, asyncio.Task[None]] = {}
         self.live: dict[int, Connection] = {}
         """The open connections, by node."""
         self._asked: dict[int, asyncio.Future[bytes]] = {}
         self._next_request = 0
+        self._is_closed = False
 
-    def keep(self, addresses: dict[int, str]) -> None:
-        """Maintain a connection to each of the given nodes, and reconnect to a node whose address has changed."""
-        for node, address in addresses.items():
-            if self._addresses.get(node) != address:
-                self._addresses[node] = address
-                old = self._dialers.pop(node, None)
-                if old is not None:
-                    old.cancel()
-                self._dialers[node] = asyncio.create_task(self._dialer(node).run(), name=f"dial node {node}")
+    def keep(self, addresses: dict[int, str], version: int = 0) -> None:
+        """Maintain a connection to each of the given nodes, and reconnect to a node whose address has changed.
+
+        ``version`` is that of the meta record with these addresses, or 0 if they come from the formation. An address
+        that a node reports for itself takes precedence.
+        """
+        self._book.follow(addresses, version)
+
+    def _redial(self, nodes: list[int]) -> None:
+        if self._is_closed:
+            return
+        for node in nodes:
+            old = self._dialers.pop(node, None)
+            if old is not None:
+                old.cancel()
+            self._dialers[node] = asyncio.create_task(self._dial(node), name=f"dial node {node}")
+
+    async def _dial(self, node: int) -> None:
+        await self._dialer(node).run()
 
     @property
     def alone(self) -> bool:
@@ -97,7 +109,7 @@ class NodeConnections:
 
     @property
     def addresses(self) -> dict[int, str]:
-        return dict(self._addresses)
+        return self._book.current
 
     def up(self) -> dict[int, bool]:
         """Return whether each node is connected."""
@@ -132,6 +144,10 @@ class NodeConnections:
 
     def _dialer(self, node: int) -> Dialer:
         def on_welcome(connection: Connection, welcome: Welcome) -> None:
+            self._book.welcomed(node, dialer.address, welcome, self._book.merge)
+            if self._dialers[node] is not task:
+                connection.abort()  # the node advertises another address, which is being dialled
+                return
             connection.receivers[Msg.ANSWERS] = self._on_answers
             connection.receivers[Msg.TIMES] = self._on_times
             self.live[node] = connection
@@ -146,15 +162,19 @@ class NodeConnections:
                 self._on_down(node)
 
         tls, name, identity = self._tls, node_name(node, self._cluster), self._peers.me.identity
-        return Dialer(
-            lambda: self._addresses[node],
-            lambda: Hello(PROTOCOL_VERSION, Role.ROUTER, self._secret, self._cluster, identity=identity, levels=KNOWN),
+        hello = Hello(PROTOCOL_VERSION, Role.ROUTER, self._secret, self._cluster, 0, identity, levels=KNOWN, to=node)
+        task = self._dialers[node]
+        dialer: Dialer = Dialer(
+            lambda: self._book.next_attempt(node, list(self.live)),
+            lambda: hello,
             tls=lambda: tls.toward(name) if tls is not None else None,
             on_welcome=on_welcome,
             on_message=partial(self._received, node),
             on_closed=on_closed,
             on_trouble=lambda why: log.warning("cannot connect to a node", extra={"node": node, "why": why}),
+            on_wrong_server=lambda: self._book.displaced(node),
         )
+        return dialer
 
     def _received(self, node: int, connection: Connection, kind: int, group: int, request: int, body: bytes) -> None:
         if kind == Msg.EVENTS:
@@ -167,6 +187,8 @@ class NodeConnections:
             self._on_meta(decode_meta(body))
         elif kind == Msg.TENANTS:
             self._on_meta(decode_delta(body))
+        elif kind == Msg.MEMBERS:
+            self._book.merge(decode_addresses(body))
         elif kind == Msg.BEAT:
             self._on_beat(decode_beat(body))
         elif kind in (Msg.ROUTERS, Msg.RELAY):
@@ -183,6 +205,7 @@ class NodeConnections:
                 waiting.set_result(body)
 
     async def close(self) -> None:
+        self._is_closed = True
         for task in self._dialers.values():
             task.cancel()
         await asyncio.gather(*self._dialers.values(), return_exceptions=True)

@@ -14,7 +14,7 @@ from typing import Final
 
 from holdfast.protocol.errors import Code, HoldfastError, Unauthenticated, VersionMismatch, WrongCluster
 from holdfast.protocol.frames import UNREADABLE, Event, encode
-from holdfast.protocol.levels import KNOWN, OLDEST
+from holdfast.protocol.levels import HARDENED, KNOWN, OLDEST
 from holdfast.protocol.limits import (
     HELLO_BYTES_MAX,
     MESSAGE_BYTES_MAX,
@@ -91,7 +91,8 @@ class Listener:
         tls: Certificates | None,
         members: Callable[[], set[int]],
         on_input: Callable[[], None],
-        on_peer: Callable[[int, Connection], None],
+        addresses: Callable[[], bytes],
+        on_peer: Callable[[Hello, Connection], None],
         on_peer_closed: Callable[[int, Connection], None],
         status: Callable[[list[int]], dict[str, object]],
         roles: Callable[[], list[GroupRole]],
@@ -104,7 +105,7 @@ class Listener:
         """Create a listener. ``requires`` returns the level that callers must support.
 
         ``on_level`` handles a router's REQUIRE or RISE request. It receives the message kind, the group, the level and
-        a callback for the result.
+        a callback for the result. ``addresses`` returns the body of a MEMBERS message.
         """
         self._formation = formation
         self._node = node
@@ -113,6 +114,7 @@ class Listener:
         self._tls = tls
         self._members = members
         self._on_input = on_input
+        self._addresses = addresses
         self._on_peer = on_peer
         self._on_peer_closed = on_peer_closed
         self._status = status
@@ -206,7 +208,7 @@ class Listener:
         if caller is None:
             return
         if kind == Msg.PEER and caller.role == Role.NODE:
-            pass  # the sender shares no group with this node, or the message is too large
+            pass  # the message is too large
         elif not caller.role or kind == Msg.HELLO:
             self._on_hello(caller, kind, body)
         elif body is None:
@@ -362,17 +364,21 @@ class Listener:
         identity = self._formation.node(self._node).identity
         welcome = Welcome(
             PROTOCOL_VERSION, self._formation.cluster, 0, self._node, identity, levels=KNOWN,
-            wall_ms=self._clocks.wall_ms,
+            wall_ms=self._clocks.wall_ms, members=self._addresses() if caller.level >= HARDENED else b"",
         )  # fmt: skip
         connection.send(Msg.WELCOME, 0, 0, encode(welcome))
+        if hello.role == Role.NODE:
+            self._on_peer(hello, connection)
+        if hello.to not in (0, self._node):
+            # This connection must not replace one that the caller already has to this node.
+            connection.close()
+            return
         if hello.role in (Role.ROUTER, Role.BALANCER):
             for asked in (Msg.OPS, Msg.READ):
                 connection.receivers[asked] = partial(self._on_group_request, caller, asked)
         if hello.role in (Role.ROUTER, Role.NODE, Role.BALANCER):
             connection.watch()
-        if hello.role == Role.NODE:
-            self._on_peer(hello.node, connection)
-        elif hello.role == Role.ROUTER:
+        if hello.role == Role.ROUTER:
             for kind, said in self._greeting():
                 connection.send(kind, 0, 0, said)
             connection.send(Msg.ROLES, 0, 0, encode(self._roles()))
@@ -481,9 +487,9 @@ class Listener:
             else:
                 caller.connection.send(Msg.EVENTS, group, 0, encode(mine))
 
-    def broadcast(self, kind: Msg, body: bytes, role: Role = Role.ROUTER) -> bool:
-        """Send a message to all callers with this role. Return whether there was at least one."""
-        callers = [caller for caller in self._callers.values() if caller.role == role]
+    def broadcast(self, kind: Msg, body: bytes, role: Role = Role.ROUTER, level: int = OLDEST) -> bool:
+        """Send a message to all callers with this role that support ``level``. Return whether there was any."""
+        callers = [caller for caller in self._callers.values() if caller.role == role and caller.level >= level]
         for caller in callers:
             caller.connection.send(kind, 0, 0, body)
         return bool(callers)

@@ -1,23 +1,34 @@
-"""Connections between nodes. The node with the higher number connects, and a new connection replaces the old one."""
+"""Connections between nodes. Every pair has one, which carries Raft messages and the addresses of all nodes.
+
+Both nodes dial while they have no connection, because only one of them may know the other's address. A new connection
+replaces the old one.
+"""
 
 from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from functools import partial
 from typing import Final
 
-from holdfast.protocol.errors import VersionMismatch, WrongCluster
+from holdfast.protocol.errors import BadMessage, VersionMismatch, WrongCluster
+from holdfast.protocol.frames import UNREADABLE
 from holdfast.protocol.levels import KNOWN
 from holdfast.protocol.limits import PROTOCOL_VERSION
 from holdfast.protocol.messages import Hello, Msg, Role, Welcome, decode_refusal
 from holdfast.protocol.stream import Connection
 from holdfast.protocol.tls import Certificates, node_name
+from holdfast.servers.address_book import VERSION_MAX, Addresses, Reported, decode_addresses
 from holdfast.servers.links import Dialer
 
 from ..formation import Formation
 from .environment import Clocks
+from .members import Members
+
+YIELD_S: Final = 0.5
+"""The time for which the node with the lower number waits before it dials. Two connections that cross replace each
+other, so one node must go first."""
 
 _PEER: Final = int(Msg.PEER)
 
@@ -31,7 +42,7 @@ class Peers:
         node: int,
         *,
         tls: Certificates | None,
-        address_of: Callable[[int], str],
+        members: Members,
         requires: Callable[[], int],
         clocks: Clocks,
         on_connected: Callable[[int], None],
@@ -46,22 +57,42 @@ class Peers:
         self._formation = formation
         self._node = node
         self._tls = tls
-        self._address_of = address_of
+        self._members = members
         self._requires = requires
         self._clocks = clocks
         self._on_connected = on_connected
         self._on_disconnected = on_disconnected
         self.on_message = on_message
         self._live: dict[int, Connection] = {}
-        self._dialing: list[asyncio.Task[None]] = []
-        self._numbers = sorted(
-            {peer for members in formation.members_of(node).values() for peer in members if peer != node}
-        )
+        self._informed: set[int] = set()
+        """The connected peers that accept MEMBERS messages."""
+        self._dialing: dict[int, asyncio.Task[None]] = {}
+        self._is_running = False
 
     def start(self) -> None:
-        for peer in self._numbers:
-            if peer < self._node:
-                self._dialing.append(asyncio.create_task(self._dialer(peer).run(), name=f"dial node {peer}"))
+        self._is_running = True
+        for record in self._formation.nodes:
+            if record.node != self._node:
+                self.redial(record.node)
+
+    def redial(self, peer: int) -> None:
+        """Start dialling a peer from the beginning, unless it is connected."""
+        if self._is_running and peer not in self._live:
+            self._stop_dialing(peer)
+            self._dialing[peer] = asyncio.create_task(self._dial(peer), name=f"dial node {peer}")
+
+    def _stop_dialing(self, peer: int) -> None:
+        task = self._dialing.pop(peer, None)
+        if task is not None:
+            task.cancel()
+
+    async def _dial(self, peer: int) -> None:
+        await self._dialer(peer).run()
+
+    def publish(self, members: bytes) -> None:
+        """Send a MEMBERS message to the peers that accept it."""
+        for peer in sorted(self._informed):
+            self._live[peer].send(Msg.MEMBERS, 0, 0, members)
 
     def send(self, messages: dict[int, list[bytes]]) -> None:
         for peer, bundles in messages.items():
@@ -75,28 +106,53 @@ class Peers:
     def connections(self) -> set[Connection]:
         return set(self._live.values())
 
-    def accepted(self, peer: int, connection: Connection) -> None:
-        """Start using a peer's connection after its handshake has succeeded."""
-        if peer not in self._numbers:
-            return
+    def accepted(self, hello: Hello, connection: Connection) -> None:
+        """Learn a peer's address from its HELLO, and use its connection unless it wanted to reach another node."""
+        peer = hello.node
+        if hello.to in (0, self._node):
+            self._stop_dialing(peer)
+            self._use(peer, connection, bool(hello.address))
+        if not hello.address:
+            self._members.book.met_earlier_release(peer)
+        elif 0 <= hello.address_version <= VERSION_MAX:
+            self._members.learn(Addresses({peer: Reported(hello.address, hello.address_version)}))
+
+    def _use(self, peer: int, connection: Connection, is_informed: bool) -> None:
         assert self.on_message is not None
         old = self._live.get(peer)
         self._live[peer] = connection
         connection.receivers[Msg.PEER] = partial(self.on_message, peer)
+        connection.receivers[Msg.MEMBERS] = partial(self._on_members, connection)
+        if is_informed:
+            self._informed.add(peer)
+        else:
+            self._informed.discard(peer)
         self._on_connected(peer)
         if old is not None and old is not connection:
             old.abort()
 
+    def _on_members(self, connection: Connection, group: int, request: int, body: bytes) -> None:
+        try:
+            news = decode_addresses(body)
+        except UNREADABLE as error:
+            connection.abort(BadMessage(f"the peer sent invalid addresses: {error}"))
+        else:
+            self._members.learn(news)
+
     def closed(self, peer: int, connection: Connection) -> None:
         if self._live.get(peer) is connection:
             del self._live[peer]
+            self._informed.discard(peer)
             self._on_disconnected(peer)
+            if peer not in self._dialing:
+                self.redial(peer)
 
     def _dialer(self, peer: int) -> Dialer:
-        formation = self._formation
+        formation, members = self._formation, self._members
+        identities = {record.node: formation.node(record.node).identity for record in formation.nodes}
 
         def on_welcome(connection: Connection, welcome: Welcome) -> None:
-            if welcome.cluster != formation.cluster or welcome.identity != formation.node(peer).identity:
+            if welcome.cluster != formation.cluster or welcome.identity != identities.get(welcome.node):
                 raise WrongCluster("a different node is listening at this address")
             if welcome.levels[1] < self._requires():
                 # The peer would skip the entries that it does not understand and diverge from the other replicas.
@@ -104,16 +160,24 @@ class Peers:
                     f"this cluster is at level {self._requires()}, but the peer supports at most {welcome.levels[1]}:"
                     " upgrade the peer to this node's release"
                 )
+            members.book.welcomed(peer, dialer.address, welcome, members.learn)
+            if self._dialing.get(peer) is not task:
+                # The WELCOME changed the peer's address, or the peer's own connection arrived first.
+                connection.abort()
+                return
             self._clocks.heard(peer, welcome.wall_ms)
-            self.accepted(peer, connection)
+            self._use(peer, connection, bool(welcome.members))
+            if welcome.members:
+                connection.send(Msg.MEMBERS, 0, 0, members.encoded())
 
         def on_message(connection: Connection, kind: int, group: int, request: int, body: bytes) -> None:
             if kind == Msg.REFUSED:
                 connection.abort(decode_refusal(body).error())
 
         me, tls, name = formation.node(self._node), self._tls, node_name(peer, formation.cluster)
-        return Dialer(
-            lambda: self._address_of(peer),
+        task = self._dialing[peer]
+        dialer: Dialer = Dialer(
+            lambda: members.book.next_attempt(peer, [self._node, *self._live]),
             lambda: Hello(
                 PROTOCOL_VERSION,
                 Role.NODE,
@@ -123,21 +187,25 @@ class Peers:
                 me.identity,
                 levels=KNOWN,
                 wall_ms=self._clocks.wall_ms,
+                to=peer,
+                address=members.own.address,
+                address_version=members.own.version,
             ),
             tls=lambda: tls.toward(name) if tls is not None else None,
             on_welcome=on_welcome,
             on_message=on_message,
             on_closed=lambda connection: self.closed(peer, connection),
             on_trouble=lambda why: log.warning("cannot connect to node", extra={"peer": peer, "why": why}),
+            on_wrong_server=lambda: members.book.displaced(peer),
+            delay_s=YIELD_S if peer > self._node else 0.0,
         )
+        return dialer
 
     async def close(self) -> None:
-        for task in self._dialing:
+        self._is_running = False
+        tasks = list(self._dialing.values())
+        for task in tasks:
             task.cancel()
-        await _settled(self._dialing)
+        await asyncio.gather(*tasks, return_exceptions=True)
         for connection in list(self._live.values()):
             connection.close()
-
-
-async def _settled(tasks: Iterable[asyncio.Task[None]]) -> None:
-    await asyncio.gather(*tasks, return_exceptions=True)

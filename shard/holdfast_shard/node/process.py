@@ -13,7 +13,7 @@ from holdfast._util.extensions import is_extension
 from holdfast.protocol.addresses import split_address
 from holdfast.protocol.errors import Code
 from holdfast.protocol.frames import encode
-from holdfast.protocol.levels import KNOWN, NEWEST, OLDEST, stamp_of
+from holdfast.protocol.levels import HARDENED, KNOWN, NEWEST, OLDEST, stamp_of
 from holdfast.protocol.messages import GroupRole, Msg, NodeRecord, Refusal
 from holdfast.protocol.messages import Role as CallerRole
 from holdfast.protocol.tls import Certificates, watch_certificates
@@ -39,6 +39,7 @@ from .environment import Clocks, NodeEnvironment
 from .executor import StepExecutor
 from .leadership import LeadershipLog
 from .listener import Listener
+from .members import Members
 from .meta_group import AuditFile, MetaWatch, announce
 from .peers import Peers
 from .quotas import QuotaBalancer, UsageReporter
@@ -108,11 +109,12 @@ class Node:
         self._leadership = LeadershipLog(number, self.formation.members_of(number))
         self._meta_changed = asyncio.Event()
         self._clocks = Clocks(surroundings.wall, surroundings.monotonic)
+        self.members = Members(self.formation, number, disk, on_moved=self._peer_moved, publish=self._publish_members)
         self.peers = Peers(
             self.formation,
             number,
             tls=tls,
-            address_of=self._address_of,
+            members=self.members,
             requires=lambda: self.formation.requires,
             clocks=self._clocks,
             on_connected=self._peer_connected,
@@ -150,6 +152,7 @@ class Node:
             tls=tls,
             members=lambda: {record.node for record in self._node_records()},
             on_input=self.engine.wake,
+            addresses=self.members.encoded,
             on_peer=self.peers.accepted,
             on_peer_closed=self.peers.closed,
             status=self.status,
@@ -214,6 +217,8 @@ class Node:
         self.listening = f"{address[0]}:{address[1]}"
         if port == 0 and not self._advertised:
             self.address = f"{host}:{address[1]}"
+        self._follow_addresses()
+        self.members.start(self.address, self._clocks.wall_ms)
         self.peers.start()
         self.engine.wake()
         return address
@@ -258,7 +263,7 @@ class Node:
             self.formation,
             self.record.node,
             self.address,
-            known=lambda: self._address_of(self.record.node) if META_GROUP in self.engine.machines else None,
+            known=lambda: None if self._meta is None else self._logged_addresses()[self.record.node],
             changed=self._meta_changed,
             members=self._meta_members,
             tls=self._tls,
@@ -295,6 +300,7 @@ class Node:
         if self._balancer is not None:
             self._balancer.close()
         self.controller.set_active(active=False)
+        self.members.close()
         await self.peers.close()
         await self.listener.close()
         self.engine.close()
@@ -386,6 +392,7 @@ class Node:
         self._meta_index = meta.applied_index
         if self._watch is not None and self._watch.after_turn():
             self._meta_changed.set()
+            self._follow_addresses()
         if self._balancer is not None:
             self._balancer.after_turn()
             self.controller.set_active(active=self._balancer.leads)
@@ -406,7 +413,21 @@ class Node:
     # Addresses and status.
 
     def _address_of(self, peer: int) -> str:
-        return next(record.address for record in self._node_records() if record.node == peer)
+        return self.members.book.address_of(peer)
+
+    def _logged_addresses(self) -> dict[int, str]:
+        return {record.node: record.address for record in self._node_records()}
+
+    def _follow_addresses(self) -> None:
+        if self._meta is not None:
+            self.members.book.follow(self._logged_addresses(), self._meta.version)
+
+    def _peer_moved(self, peer: int) -> None:
+        self.peers.redial(peer)
+
+    def _publish_members(self, body: bytes) -> None:
+        self.peers.publish(body)
+        self.listener.broadcast(Msg.MEMBERS, body, level=HARDENED)
 
     def _node_records(self) -> tuple[NodeRecord, ...]:
         return self.formation.nodes if self._meta is None else self._meta.nodes

@@ -14,13 +14,14 @@ from holdfast.protocol.messages import Msg, Welcome
 from holdfast.protocol.stream import Connection
 from holdfast_shard.formation import new_formation
 from holdfast_shard.node.environment import Clocks
+from holdfast_shard.node.members import Members
 from holdfast_shard.node.peers import Peers
+from tests.simulation.disk import SimDisk
 
 
 @pytest.mark.parametrize(("levels", "welcome"), [((OLDEST, NEWEST - 1), False), (KNOWN, True)])
 async def test_peer_is_accepted_only_if_it_supports_cluster_level(levels: tuple[int, int], welcome: bool) -> None:
     """This also applies to outgoing connections, such as to an older release that runs on pre-upgrade data."""
-    formation = new_formation([f"127.0.0.1:{port}" for port in (1, 2, 3)], 1, 3, 0).formation
     came: asyncio.Queue[str] = asyncio.Queue()
 
     def greet(connection: Connection, kind: int, group: int, request: int, body: bytes | None) -> None:
@@ -31,8 +32,10 @@ async def test_peer_is_accepted_only_if_it_supports_cluster_level(levels: tuple[
         lambda: Connection(greet, lambda connection, error: came.put_nowait("closed")), "127.0.0.1", 0
     )
     host, port = server.sockets[0].getsockname()
+    formation = new_formation([f"{host}:{port}", "127.0.0.1:2"], 1, 1, 0).formation
+    members = Members(formation, 2, SimDisk(seed=0), on_moved=lambda peer: None, publish=lambda body: None)
     peers = Peers(
-        formation, 2, tls=None, address_of=lambda peer: f"{host}:{port}", requires=lambda: formation.requires,
+        formation, 2, tls=None, members=members, requires=lambda: formation.requires,
         clocks=Clocks(lambda: 0.0, lambda: 0.0), on_connected=lambda peer: came.put_nowait("taken"),
         on_disconnected=lambda peer: None, on_message=lambda peer, body: None,
     )  # fmt: skip

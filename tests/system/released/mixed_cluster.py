@@ -56,7 +56,7 @@ class Servers:
     def url_of(self, router: str) -> str:
         return f"holdfast://127.0.0.1:{self._routers[router]}"
 
-    def start(self, name: str, release: Mapping[str, str]) -> None:
+    def start(self, name: str, release: Mapping[str, str], *options: str) -> None:
         if name.startswith("node"):
             arguments = ["node", "run", "--data", str(self._data / name)]
         else:
@@ -64,7 +64,7 @@ class Servers:
             arguments = ["router", "--formation", str(self._data / "formation.json"), "--listen", listen]
             arguments += ["--http", "", "--grpc", ""]  # else the ports behind that one, which others may have by now
         self.running[name] = subprocess.Popen(
-            [HOLDFAST, *arguments], env=release, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL
+            [HOLDFAST, *arguments, *options], env=release, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL
         )
 
     def stop(self, name: str) -> None:

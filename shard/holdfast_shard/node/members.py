@@ -1,0 +1,160 @@
+"""Keeps the addresses of all nodes outside the log, in ``members.json``, and reports this node's own address.
+
+The log cannot be the only source, because nodes must find each other before they can elect a leader and apply it. The
+file is only a cache: a node that cannot read or write it keeps running, and learns the addresses from its peers.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import zlib
+from collections.abc import Callable
+from typing import Final
+
+import msgspec
+from msgspec.structs import replace
+
+from holdfast.protocol.frames import UNREADABLE, encode
+from holdfast.servers.address_book import VERSION_MAX, AddressBook, Addresses, Reported
+
+from ..formation import Formation
+from ..raft.disk import Disk, DiskError
+
+MEMBERS_FILE: Final = "members.json"
+MEMBERS_VERSION: Final = 1
+GATHER_S: Final = 0.05
+"""The time for which changes are collected before they are stored and passed on."""
+RETRY_S: Final = 5.0
+"""The time after which a failed write is repeated."""
+
+log = logging.getLogger("holdfast.node")
+
+
+class _File(msgspec.Struct):
+    version: int
+    cluster: str
+    addresses: Addresses
+    checksum: int
+
+
+def _checksum(addresses: Addresses) -> int:
+    return zlib.crc32(msgspec.json.encode(addresses))
+
+
+class Members:
+    """A node's address book and its file.
+
+    ``on_moved`` receives the number of a node whose address has changed. ``publish`` sends a MEMBERS body to peers and
+    routers. Neither is called before :meth:`start`.
+    """
+
+    def __init__(
+        self,
+        formation: Formation,
+        node: int,
+        disk: Disk,
+        *,
+        on_moved: Callable[[int], None],
+        publish: Callable[[bytes], None],
+    ) -> None:
+        self._cluster = formation.cluster
+        self._node = node
+        self._disk = disk
+        self._on_moved = on_moved
+        self._publish = publish
+        self._is_running = False
+        self._has_failed = False
+        self._timer: asyncio.TimerHandle | None = None
+        self._retry: asyncio.TimerHandle | None = None
+        self.own = Reported("", 0)
+        """This node's report of its address."""
+        self.book = AddressBook(self._changed)
+        self.book.follow({record.node: record.address for record in formation.nodes}, 0)
+        self.book.merge(self._load())
+
+    def start(self, address: str, wall_ms: int) -> None:
+        """Report ``address`` as this node's address.
+
+        The version is at least the Unix time, so that it exceeds those of earlier starts even if the file is lost or
+        old. If the clock is wrong too, :meth:`learn` corrects the version.
+        """
+        stored = self.book.addresses.reported.get(self._node, self.own)
+        self._is_running = True
+        self._report(address, max(stored.version + 1, wall_ms))
+
+    def _report(self, address: str, version: int) -> None:
+        self.own = Reported(address, min(version, VERSION_MAX))
+        self.book.merge(Addresses({self._node: self.own}))
+
+    def learn(self, news: Addresses) -> None:
+        """Adopt what is newer in a peer's addresses. If they contradict this node's own report, supersede them."""
+        others = dict(news.reported)
+        mine = others.pop(self._node, self.own)
+        if mine != self.own and mine.version >= self.own.version:
+            self._report(self.own.address, mine.version + 1)
+        self.book.merge(replace(news, reported=others))
+
+    def encoded(self) -> bytes:
+        """Return the body of a MEMBERS message."""
+        return encode(self.book.addresses)
+
+    def _changed(self, moved: list[int]) -> None:
+        if not self._is_running:
+            return
+        if self._timer is None:
+            self._timer = asyncio.get_running_loop().call_later(GATHER_S, self._pass_on)
+        for node in moved:
+            if node != self._node:
+                log.info("a node has a new address", extra={"peer": node, "address": self.book.address_of(node)})
+                self._on_moved(node)
+
+    def _pass_on(self) -> None:
+        self._timer = None
+        self._publish(self.encoded())
+        self._store()
+
+    def _load(self) -> Addresses:
+        try:
+            if not self._disk.exists(MEMBERS_FILE):
+                return Addresses()
+            file = msgspec.json.decode(self._disk.read(MEMBERS_FILE), type=_File)
+        except (OSError, DiskError, *UNREADABLE) as error:
+            why = str(error)
+        else:
+            if file.version != MEMBERS_VERSION:
+                why = f"its version must be {MEMBERS_VERSION}, got {file.version}"
+            elif file.cluster != self._cluster:
+                why = f"it belongs to cluster {file.cluster}"
+            elif file.checksum != _checksum(file.addresses):
+                why = "its checksum is wrong"
+            else:
+                return file.addresses
+        log.warning("ignored members.json; the addresses will come from other nodes", extra={"why": why})
+        return Addresses()
+
+    def _store(self) -> None:
+        if self._retry is not None:
+            self._retry.cancel()
+        addresses = self.book.addresses
+        file = _File(MEMBERS_VERSION, self._cluster, addresses, _checksum(addresses))
+        try:
+            self._disk.write_atomic(MEMBERS_FILE, msgspec.json.format(msgspec.json.encode(file), indent=1))
+        except (OSError, DiskError) as error:
+            if not self._has_failed:
+                log.warning("cannot write members.json; retrying", extra={"why": str(error)})
+            self._has_failed = True
+            if self._is_running:
+                self._retry = asyncio.get_running_loop().call_later(RETRY_S, self._store)
+        else:
+            self._has_failed = False
+
+    def close(self) -> None:
+        """Stop passing on changes, and store those that are still being collected."""
+        self._is_running = False
+        if self._retry is not None:
+            self._retry.cancel()
+        if self._timer is not None:
+            self._timer.cancel()
+            self._timer = None
+            self._store()
