@@ -52,6 +52,8 @@ log = logging.getLogger("holdfast.router")
 
 _Suspicions = dict[int, tuple[int, Wait]]
 """The waits that were in a cycle in the previous round, by id, each with the number of its first report in a cycle."""
+_Claims = dict[int, set[tuple[str, int]]]
+"""The name and token of each lock that a wait keeps held, by the wait's id."""
 
 
 class Deadlocks:
@@ -82,6 +84,8 @@ class Deadlocks:
         self._clock = asyncio.get_running_loop().time
         self._reports: dict[int, TenantReports] = {}
         self._records: defaultdict[int, TenantRecords] = defaultdict(TenantRecords)
+        self._settled: dict[int, tuple[_Claims, dict[str, LockState]]] = {}
+        """The waits and locks of each tenant's previous round, if that round confirmed all the waits."""
         self._tasks: set[asyncio.Task[None]] = set()
         peers.serve(REPORTS, lambda tenant: list(self._local(tenant).values()))
         peers.listen(CONFIRMED, lambda _, notice: self._announce(*notice))
@@ -149,12 +153,14 @@ class Deadlocks:
                 suspicions = await self._round(tenant, suspicions)
         finally:
             del self._reports[tenant]
+            self._settled.pop(tenant, None)
 
     async def _round(self, tenant: int, before: _Suspicions) -> _Suspicions:
         """Look for cycles that include a client of this router, and return the waits that are in one.
 
         A cycle is confirmed if it was there in the previous round, each of its clients has reported the same wait and
-        the same holds again since then, and the groups show those holds both times.
+        the same holds again since then, and the groups show those holds both times. A read makes a leader write an
+        empty log entry, so the locks of confirmed cycles are not read again until the reports change.
         """
         gathered = await self._peers.gather(REPORTS, tenant)
         reports = {wait.id: each for found in gathered.responses.values() for each in found for wait in each.waits}
@@ -166,9 +172,15 @@ class Deadlocks:
             if not local.isdisjoint(members) and len(names | involved) <= NAMES_MAX:
                 chosen += [waits[member] for member in members]
                 names |= involved
-        locks = await self._read(tenant, names, {wait.name for wait in chosen if wait.mode != Mode.EXCLUSIVE})
+        claims = {wait.id: set(wait.holds) for wait in chosen}
+        settled, locks = self._settled.pop(tenant, ({}, {}))
+        if claims != settled:
+            locks = await self._read(tenant, names, {wait.name for wait in chosen if wait.mode != Mode.EXCLUSIVE})
         seen = [wait for cycle in deadlocks(chosen, locks) for wait, _ in cycle]
-        for cycle in deadlocks(_repeated(seen, reports, before), locks)[:DEADLOCKS_MAX]:
+        cycles = deadlocks(_repeated(seen, reports, before), locks)
+        if sum(map(len, cycles)) == len(chosen):
+            self._settled[tenant] = claims, locks
+        for cycle in cycles[:DEADLOCKS_MAX]:
             confirmed = _confirmed(cycle, reports)
             self._peers.publish(CONFIRMED, (tenant, confirmed))
             self._announce(tenant, confirmed)

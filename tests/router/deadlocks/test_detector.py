@@ -41,11 +41,13 @@ class Router:
         directory = Directory(asyncio.get_running_loop().time, 10.0)
         directory.adopt(meta_of())
         self.tokens, self.charged, self._suspicions = {"a": 10, "b": 20}, [], {}
+        self.reads = 0
         self.deadlocks = detector.Deadlocks(
             directory, Peers("one"), self, roles=list, charge=lambda tenant, count: self.charged.append(count)
         )
 
     async def ask(self, group, tenant, kind, *, name, **_):
+        self.reads += 1
         view = LockView(name, 0, 1, [HolderView(self.tokens[name], 0, 0, 0, 0, b"", b"", 0, 0, "")])
         return SimpleNamespace(statuses=bytes([Status.OK]), details={0: msgspec.msgpack.decode(encode(view))})
 
@@ -95,6 +97,22 @@ async def test_cycle_that_changes_between_rounds_is_not_confirmed(router, change
 
     assert not await router.round()
     assert one.notices == other.notices == []
+
+
+async def test_locks_are_read_only_until_a_cycle_is_confirmed_and_after_it_has_changed(router):
+    one, other = Client(router), Client(router)
+    one.report(1, "b", ("a", 10))
+    await router.round()
+    assert router.reads == 0
+
+    for _ in range(5):
+        cross(one, other)
+        await router.round()
+    assert (router.reads, len(one.notices)) == (4, 4)
+
+    other.report(3, "a", ("b", 20))
+    await router.round()
+    assert (router.reads, len(one.notices)) == (6, 4)
 
 
 async def test_reports_outside_the_prefix_of_the_key_are_ignored(router):
