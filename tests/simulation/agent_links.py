@@ -177,6 +177,7 @@ class SimulatedLink:
     has_routers = False
     hold = AgentHold
     reporter = None
+    note_own_hold = None
     successor = None
     owner = staticmethod(lambda: None)
 
