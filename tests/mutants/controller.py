@@ -53,6 +53,6 @@ MUTANTS = (
     _mutant(
         "the history is lost",
         patch(StepExecutor, "history", lambda _: History()),
-        _simulated("test_slow_controller_hands_over_everything_and_leads_again_a_minute_after_it_recovers"),
+        _simulated("test_next_controller_continues_with_the_history_of_the_last"),
     ),
 )

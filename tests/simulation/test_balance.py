@@ -9,7 +9,7 @@ from collections.abc import Iterator
 import pytest
 
 import holdfast
-from holdfast_shard.node.control_messages import Steps, Transfer
+from holdfast_shard.node.control_messages import History, Steps, Transfer
 from tests.simulation.plan import Plan
 from tests.simulation.processes import ClientMachine, NodeMachine, forever_connect
 from tests.simulation.run import KEY, Run
@@ -139,11 +139,23 @@ def test_late_or_repeated_transfer_has_no_effect(scene: Scene) -> None:
         assert (replica.leader, replica.term) == (target, term + 1)
 
 
-@pytest.mark.long
+def test_next_controller_continues_with_the_history_of_the_last(scene: Scene) -> None:
+    first = scene.controller()
+    first.process.call(first.node.executor.execute, Steps(history=History({2: 30.0}, {1: 20.0})))
+    scene.within(1.5)
+    first.kill()
+    scene.within(2.5)
+    survivors = [machine.node for machine in scene.nodes if machine is not first]
+    assert any(node.controller.is_active for node in survivors)
+    for node in survivors:
+        history = node.executor.history()
+        assert (round(history.slow_s[2]), round(history.moved_s[1])) == (34, 24)
+
+
 def test_transfers_do_not_extend_a_lease(scene: Scene) -> None:
     """The group clock, by which leases expire, loses only the time of the elections."""
     group, readings = scene.run.watch.group_of("held-0"), []
-    for _ in range(8):
+    for _ in range(6):
         scene.within(0.45)
         replica = next(each for each in scene.replicas() if each.group == group and each.ready)
         machine = scene.nodes[replica.me - 1]

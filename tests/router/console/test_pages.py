@@ -397,6 +397,22 @@ def test_cluster_page_flags_slow_nodes_and_unhealthy_replicas(
         assert browser.violations() == []
 
 
+def test_cluster_page_shows_what_the_controller_waits_for(served: Served, browser: Browser, visitor: Visitor) -> None:
+    visitor.sign_in(served.cluster.operator_key)
+    status = visitor.get("/console/cluster").json()
+    first, second = status["nodes"]
+    first |= {"controls": True, "waiting": ["group 2 should leave the slow node 2"]}
+    second |= {"controls": False, "slow": "its syncs take 200 ms"}
+    browser.sign_in(served.cluster.operator_key)
+    with browser.answering("/console/cluster", status | Health().judge(status, 0)):
+        browser.open("cluster")
+        browser.one("main .note.warn", "Node 2 is slow and should lead no group: its syncs take 200 ms.")
+        browser.one("[data-key=Controller] p", "The controller runs on node 1. Leaders: ")
+        browser.one("[data-key=Controller] li", "Group 2 should leave the slow node 2.")
+        assert "Node 2 slow" in browser.rows("Groups and their replicas")[0]
+        assert browser.violations() == []
+
+
 def test_pages_explain_missing_features_below_level_4(
     served: Served, browser: Browser, monkeypatch: pytest.MonkeyPatch
 ) -> None:
