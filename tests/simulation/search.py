@@ -41,6 +41,7 @@ STATES = (
     "journal rotted",
     "known absent",
     "leader elected",
+    "leader moved by the controller",
     "leader transfer",
     "log truncated",
     "lost before its release",
