@@ -45,6 +45,7 @@ from .formation import (
 from .machine import NewerRelease
 from .machine.text_rules import PythonUnknown
 from .node.environment import NodeEnvironment
+from .node.members import copy_addresses
 from .node.process import Node, listening_line
 from .node.readiness import why_unready
 from .raft import LogDamaged
@@ -260,6 +261,7 @@ def main() -> int:
             _form(options)
         elif options.command == "replace":
             identity = replace_node(options.node, options.survivors, options.out)
+            copy_addresses(options.survivors, options.out)
             print(json.dumps({"node": options.node, "identity": identity, "data": str(options.out)}), flush=True)
         else:
             prepare(log, fronts=1)

@@ -18,4 +18,8 @@ MUTANTS = (
         "addresses: an older report replaces a newer one", Promise.ANSWERED,
         patch(AddressBook, "_is_newer", lambda self, node, report: report != self._reported.get(node)), (_MEMBERS,),
     ),
+    Mutant(
+        "addresses: a replaced disk attracts routers", Promise.ANSWERED,
+        patch(AddressBook, "merge_from", lambda self, sender, news: self.merge(news)), (_MEMBERS,),
+    ),
 )  # fmt: skip

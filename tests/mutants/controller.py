@@ -39,6 +39,7 @@ MUTANTS = (
     _mutant("a node leads as soon as it has recovered", patch(planning, "RECOVERED_S", 0.0)),
     _mutant("a node leads as soon as it has connected", patch(planning, "CONNECTED_S", 0.0)),
     _mutant("a node leads before it has caught up", patch(planning, "has_caught_up", lambda *_: True)),
+    _mutant("overload gathers all groups on one node", patch(planning._Plan, "is_overloaded", lambda *_: False)),
     _mutant("a group moves again at once", patch(planning, "MOVE_EVERY_S", 0.0)),
     _mutant(
         "a late transfer is executed",

@@ -94,9 +94,20 @@ class AddressBook:
         if is_changed:
             self._update()
 
+    def merge_from(self, sender: int, news: Addresses) -> None:
+        """Merge the addresses from a node whose identity the caller cannot check.
+
+        The sender may be running on a disk that has been replaced. The other nodes reject it and never pass on its
+        report of its own address, so that report gets version 0, which any other supersedes.
+        """
+        reported = dict(news.reported)
+        if sender in reported:
+            reported[sender] = Reported(reported[sender].address, 0)
+        self.merge(Addresses(reported, news.logged, news.logged_version))
+
     def _is_newer(self, node: int, report: Reported) -> bool:
         known = self._reported.get(node)
-        return known is None or report.version > known.version
+        return known is None or report.version > known.version or known.version == 0
 
     def met_earlier_release(self, node: int, address: str | None = None) -> None:
         """Record that ``node`` does not report its address. ``address`` is where it was reached, if it was dialled."""

@@ -144,7 +144,7 @@ class NodeConnections:
 
     def _dialer(self, node: int) -> Dialer:
         def on_welcome(connection: Connection, welcome: Welcome) -> None:
-            self._book.welcomed(node, dialer.address, welcome, self._book.merge)
+            self._book.welcomed(node, dialer.address, welcome, partial(self._book.merge_from, welcome.node))
             if self._dialers[node] is not task:
                 connection.abort()  # the node advertises another address, which is being dialled
                 return
@@ -188,7 +188,7 @@ class NodeConnections:
         elif kind == Msg.TENANTS:
             self._on_meta(decode_delta(body))
         elif kind == Msg.MEMBERS:
-            self._book.merge(decode_addresses(body))
+            self._book.merge_from(node, decode_addresses(body))
         elif kind == Msg.BEAT:
             self._on_beat(decode_beat(body))
         elif kind in (Msg.ROUTERS, Msg.RELAY):

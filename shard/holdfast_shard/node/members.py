@@ -9,7 +9,9 @@ from __future__ import annotations
 import asyncio
 import logging
 import zlib
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
+from contextlib import closing, suppress
+from pathlib import Path
 from typing import Final
 
 import msgspec
@@ -18,7 +20,7 @@ from msgspec.structs import replace
 from holdfast.protocol.frames import UNREADABLE, encode
 from holdfast.servers.address_book import VERSION_MAX, AddressBook, Addresses, Reported
 
-from ..formation import Formation
+from ..formation import Formation, open_directory
 from ..raft.disk import Disk, DiskError
 
 MEMBERS_FILE: Final = "members.json"
@@ -40,6 +42,19 @@ class _File(msgspec.Struct):
 
 def _checksum(addresses: Addresses) -> int:
     return zlib.crc32(msgspec.json.encode(addresses))
+
+
+def copy_addresses(survivors: Sequence[Path], target: Path) -> None:
+    """Give a replacement node the file of a surviving node, since the addresses in the formation may all be obsolete.
+
+    One file is enough, because it contains the current address of the node that wrote it.
+    """
+    for survivor in survivors:
+        with suppress(OSError):
+            content = (survivor / MEMBERS_FILE).read_bytes()
+            with closing(open_directory(target)) as disk:
+                disk.write_atomic(MEMBERS_FILE, content)
+            return
 
 
 class Members:

@@ -67,6 +67,8 @@ class Peers:
         self._informed: set[int] = set()
         """The connected peers that accept MEMBERS messages."""
         self._dialing: dict[int, asyncio.Task[None]] = {}
+        self._unreached: set[int] = set()
+        """The peers for which a failure to connect has been logged since their last connection."""
         self._is_running = False
 
     def start(self) -> None:
@@ -111,6 +113,8 @@ class Peers:
         peer = hello.node
         if hello.to in (0, self._node):
             self._stop_dialing(peer)
+            if peer in self._unreached:
+                log.info("connected again", extra={"peer": peer})
             self._use(peer, connection, bool(hello.address))
         if not hello.address:
             self._members.book.met_earlier_release(peer)
@@ -121,6 +125,7 @@ class Peers:
         assert self.on_message is not None
         old = self._live.get(peer)
         self._live[peer] = connection
+        self._unreached.discard(peer)
         connection.receivers[Msg.PEER] = partial(self.on_message, peer)
         connection.receivers[Msg.MEMBERS] = partial(self._on_members, connection)
         if is_informed:
@@ -174,6 +179,10 @@ class Peers:
             if kind == Msg.REFUSED:
                 connection.abort(decode_refusal(body).error())
 
+        def on_trouble(why: str) -> None:
+            self._unreached.add(peer)
+            log.warning("cannot connect to node", extra={"peer": peer, "why": why})
+
         me, tls, name = formation.node(self._node), self._tls, node_name(peer, formation.cluster)
         task = self._dialing[peer]
         dialer: Dialer = Dialer(
@@ -195,7 +204,7 @@ class Peers:
             on_welcome=on_welcome,
             on_message=on_message,
             on_closed=lambda connection: self.closed(peer, connection),
-            on_trouble=lambda why: log.warning("cannot connect to node", extra={"peer": peer, "why": why}),
+            on_trouble=on_trouble,
             on_wrong_server=lambda: members.book.displaced(peer),
             delay_s=YIELD_S if peer > self._node else 0.0,
         )

@@ -30,7 +30,7 @@ def choose_steps(reports: Mapping[int, NodeReport], history: History, late: Coll
     slow_s = {node: age_s for node, age_s in history.slow_s.items() if age_s < RECOVERED_S} | dict.fromkeys(slow, 0.0)
     moved_s = {group: age_s for group, age_s in history.moved_s.items() if age_s < MOVE_EVERY_S}
     plan = _Plan(reports, slow_s, moved_s, late)
-    plan.relieve(slow)
+    plan.relieve(slow, _outliers({node: report.sync_s for node, report in reports.items()}))
     if not plan.transfers:
         plan.balance()
     moved_s |= {each.group: 0.0 for each in plan.transfers if each.reason == "balance"}
@@ -46,11 +46,19 @@ def find_slow(reports: Mapping[int, NodeReport]) -> dict[int, str]:
     slow = {}
     # A slow sync also delays the event loop, so the text about syncs takes precedence.
     for text, values in measures.items():
-        for node, own in sorted(values.items()):
-            others = [value for other, value in values.items() if other != node and value is not None]
-            if own is not None and others and own > max(SLOW_S, SLOW_FACTOR * median(others)):
-                slow[node] = f"{text.format(1000 * own)}, against {1000 * median(others):.1f} ms on the other nodes"
+        for node, (own, usual) in _outliers(values).items():
+            slow[node] = f"{text.format(1000 * own)}, against {1000 * usual:.1f} ms on the other nodes"
     return slow
+
+
+def _outliers(values: Mapping[int, float | None]) -> dict[int, tuple[float, float]]:
+    """Return the nodes that are slow by one measurement, each with its value and the median of the other nodes."""
+    found = {}
+    for node, own in sorted(values.items()):
+        others = [value for other, value in values.items() if other != node and value is not None]
+        if own is not None and others and own > max(SLOW_S, SLOW_FACTOR * median(others)):
+            found[node] = own, median(others)
+    return found
 
 
 class _Plan:
@@ -81,10 +89,16 @@ class _Plan:
         self.transfers: list[Transfer] = []
         self.waiting: list[str] = []
 
-    def relieve(self, slow: Collection[int]) -> None:
+    def relieve(self, slow: Collection[int], slow_disks: Collection[int]) -> None:
         """Move all groups off the slow nodes. The meta group has the lowest number, so it moves first."""
         for source in sorted(self._led.keys() & set(slow)):
             for group in list(self._led[source]):
+                if source not in slow_disks and self.is_overloaded(group):
+                    self.waiting.append(
+                        f"group {group} stays on the slow node {source}, because most of its nodes have been slow"
+                        f" within the last {RECOVERED_S:.0f} s"
+                    )
+                    continue
                 obstacles = {node: self.obstacle(group, source, node) for node in self._followers(group, source)}
                 targets = [node for node, obstacle in obstacles.items() if not obstacle]
                 if targets:
@@ -92,6 +106,14 @@ class _Plan:
                 else:
                     why = ", and ".join(obstacles.values()) or "no other node can take it over"
                     self.waiting.append(f"group {group} should leave the slow node {source}, but {why}")
+
+    def is_overloaded(self, group: int) -> bool:
+        """Return whether most nodes of the group have been slow, which suggests that the load itself makes them slow.
+
+        Further moves would then gather all groups on the one node that has not been slow yet.
+        """
+        nodes = self._replicas[group].keys()
+        return 2 * len(nodes & self._slow_s.keys()) > len(nodes)
 
     def balance(self) -> None:
         """Move groups towards nodes that lead at least two fewer. Each node takes part in at most one transfer."""

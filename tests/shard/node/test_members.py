@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from holdfast.servers.address_book import Addresses, Reported
+from holdfast.servers.address_book import AddressBook, Addresses, Reported
 from holdfast_shard.formation import new_formation
 from holdfast_shard.node.members import MEMBERS_FILE, Members
 from tests.simulation.disk import SimDisk
@@ -81,3 +81,14 @@ async def test_logged_address_is_tried_too_because_the_node_may_run_an_earlier_r
 async def test_node_that_has_taken_the_address_of_a_peer_looks_for_it_at_the_other_addresses():
     book = started(SimDisk(seed=0), address="b:1").book
     assert {book.next_attempt(2, [1, 3]) for _ in range(4)} == {"a:1"}
+
+
+def test_report_that_a_node_passes_on_supersedes_one_from_a_replaced_disk():
+    book = AddressBook(lambda moved: None)
+    book.follow({1: "a:1", 2: "b:1"}, 0)
+    replaced = Addresses({2: Reported("b:2", 30)})
+    book.merge_from(2, replaced)
+    assert book.address_of(2) == "b:2"
+    book.merge_from(1, Addresses({2: Reported("b:3", 20)}))
+    book.merge_from(2, replaced)
+    assert book.address_of(2) == "b:3"

@@ -10,13 +10,14 @@ import pytest
 from holdfast.protocol.frames import encode
 from holdfast.protocol.levels import KNOWN, NEWEST, OLDEST
 from holdfast.protocol.limits import PROTOCOL_VERSION
-from holdfast.protocol.messages import Msg, Welcome
+from holdfast.protocol.messages import Hello, Msg, Role, Welcome
 from holdfast.protocol.stream import Connection
 from holdfast_shard.formation import new_formation
 from holdfast_shard.node.environment import Clocks
 from holdfast_shard.node.members import Members
 from holdfast_shard.node.peers import Peers
 from tests.simulation.disk import SimDisk
+from tests.support.ports import free_addresses
 
 
 @pytest.mark.parametrize(("levels", "welcome"), [((OLDEST, NEWEST - 1), False), (KNOWN, True)])
@@ -44,3 +45,22 @@ async def test_peer_is_accepted_only_if_it_supports_cluster_level(levels: tuple[
         async with asyncio.timeout(10):
             assert (await came.get() == "taken") is welcome
         await peers.close()
+
+
+async def test_recovery_is_logged_if_the_unreachable_peer_connects_first(caplog):
+    caplog.set_level("INFO")
+    formation = new_formation(free_addresses(2), 1, 1, 0).formation
+    members = Members(formation, 2, SimDisk(seed=0), on_moved=lambda peer: None, publish=lambda body: None)
+    peers = Peers(
+        formation, 2, tls=None, members=members, requires=lambda: OLDEST, clocks=Clocks(lambda: 0.0, lambda: 0.0),
+        on_connected=lambda peer: None, on_disconnected=lambda peer: None, on_message=lambda peer, body: None,
+    )  # fmt: skip
+    peers.start()
+    async with asyncio.timeout(10):
+        while "cannot connect to node" not in caplog.text:
+            await asyncio.sleep(0.01)
+    hello = Hello(PROTOCOL_VERSION, Role.NODE, formation.secret, formation.cluster, 1)
+    for _ in range(2):
+        peers.accepted(hello, Connection(lambda *_: None, lambda *_: None))
+    await peers.close()
+    assert caplog.text.count("connected again") == 1

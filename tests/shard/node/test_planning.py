@@ -138,6 +138,27 @@ def test_slow_node_keeps_its_groups_if_all_other_nodes_were_slow_too():
     assert steps.waiting[0].startswith("group 0 should leave the slow node 1, but node 2 has been slow")
 
 
+def test_group_that_overloads_each_of_its_leaders_does_not_gather_all_groups_on_one_node():
+    leaders, history, moves = [1, 1, 2, 2, 3, 3], History(), 0
+    for _ in range(300):
+        reports = reports_of(leaders)
+        reports[leaders[1]] = replace(reports[leaders[1]], late_s=0.04)
+        steps = choose_steps(reports, history)
+        for transfer in steps.transfers:
+            leaders[transfer.group] = transfer.target
+            moves += transfer.group == 1
+        assert len(set(leaders)) > 1
+        ages = steps.history.slow_s, steps.history.moved_s
+        history = History(*({key: age_s + 1 for key, age_s in each.items()} for each in ages))
+    assert moves <= 5, "at most once a minute"
+
+
+def test_slow_disk_hands_over_although_another_node_was_slow_before():
+    reports = reports_of([1])
+    reports[1] = replace(reports[1], sync_s=0.2, late_s=0.2)
+    assert choose_steps(reports, History({2: 5.0})).transfers == (Transfer(0, 7, 1, 3, "slow"),)
+
+
 def test_median_follows_a_slowdown_within_three_seconds_and_ignores_single_samples():
     recent, count = deque(maxlen=256), 0
     median = RecentMedian(recent)

@@ -24,6 +24,7 @@ from holdfast.protocol.tenants import PLANS, KeyRole
 from loadtests.harness.leaders import leader_of
 from tests.shard.machine.driver import Op, frame, section
 from tests.shard.node.processes import Caller, operate, until_leads
+from tests.support.steady_cluster import SteadyCluster
 
 TOTAL = 10
 QUOTAS = msgspec.structs.replace(PLANS["standard"].quotas, held=TOTAL, sessions=4)
@@ -31,7 +32,7 @@ QUOTAS = msgspec.structs.replace(PLANS["standard"].quotas, held=TOTAL, sessions=
 
 @pytest.fixture(scope="module")
 def cluster() -> Iterator[LocalCluster]:
-    with LocalCluster() as cluster:
+    with SteadyCluster() as cluster:
         yield cluster
 
 

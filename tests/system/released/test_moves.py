@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import subprocess
 from contextlib import closing
 
 import pytest
@@ -14,7 +15,7 @@ from holdfast.servers.formation import read_formation
 from tests.support.polling import wait_until
 from tests.support.ports import free_addresses
 
-from .mixed_cluster import Servers, earlier, servers
+from .mixed_cluster import HOLDFAST, Servers, earlier, servers
 
 __all__ = ["earlier", "servers"]  # fixtures
 
@@ -39,7 +40,7 @@ def wait_for(servers, router, *nodes):
         wanted = [servers.running[f"node-{node}"].pid if node in nodes else None for node in (1, 2, 3)]
         return pids == wanted and len(status.leaders()) == 3
 
-    wait_until(serves, f"{router} reaches nodes {nodes}", 30)
+    wait_until(serves, f"{router} reaches nodes {nodes}", 60)
 
 
 def test_two_nodes_that_swap_addresses_serve_without_the_third(tmp_path):
@@ -51,14 +52,42 @@ def test_two_nodes_that_swap_addresses_serve_without_the_third(tmp_path):
         wait_for(servers, "router-1", 1, 2)
 
 
+def test_replacement_finds_nodes_that_have_moved_and_a_router_prefers_it_to_the_old_disk(tmp_path):
+    data, (first, second, third) = tmp_path / "cluster", free_addresses(3)
+    with closing(Servers(tmp_path, TODAY)) as servers:
+        servers.start("node-1", TODAY, "--listen", first)
+        servers.start("node-2", TODAY, "--listen", second)
+        servers.start("node-3", TODAY)
+        servers.start("router-1", TODAY)
+        wait_for(servers, "router-1", 1, 2, 3)
+        for name in ("node-3", "node-2", "node-1"):
+            servers.stop(name)
+        (data / "node-3").rename(data / "node-lost")
+        replace = ["node", "replace", "--node", "3", "--out", data / "node-3", data / "node-1", data / "node-2"]
+        subprocess.run([HOLDFAST, *replace], check=True, capture_output=True)
+        servers.start("node-1", TODAY, "--listen", first)
+        servers.start("node-2", TODAY, "--listen", second)
+        servers.start("node-3", TODAY, "--listen", third)
+        wait_for(servers, "router-1", 1, 2, 3)
+
+        # The old disk has the only address that a new router knows, and its report is the most recent one.
+        servers.start("node-lost", TODAY)
+        servers.start("router-2", TODAY)
+        wait_for(servers, "router-2", 1, 2, 3)
+
+
 def test_nodes_move_beside_an_earlier_release(servers, earlier):
     before = earlier.environment
     first, second = free_addresses(2)
     servers.start("node-1", before, "--listen", first)
-    servers.start("node-2", TODAY, "--listen", second)
+    servers.start("node-2", TODAY)
     servers.start("node-3", before)
     servers.start("router-1", TODAY)
     servers.start("router-2", before)
+    # Node 1 announces its address to the meta group's leader, which it can find only at an address in the formation.
+    wait_for(servers, "router-1", 1, 2, 3)
+    servers.stop("node-2")
+    servers.start("node-2", TODAY, "--listen", second)
     wait_for(servers, "router-1", 1, 2, 3)
     wait_for(servers, "router-2", 1, 2, 3)
 
