@@ -35,8 +35,12 @@ async def _skipped(*_: object) -> None:
     """Do nothing, in place of a required asynchronous step."""
 
 
-async def _trusts_its_look(self: Once, window_ms: int) -> None:
-    await _MARK(self, window_ms)
+async def _trusts_its_look(self: Once, *arguments: Any) -> None:
+    await _MARK(self, *arguments)
+
+
+async def _only_releases(self: Claim, **_: object) -> None:
+    await self.release()
 
 
 async def _records_failures(self: Once, *, lost_for_certain: bool = False) -> object:
@@ -82,7 +86,7 @@ async def _campaigns_once(self: Leadership, limit: WaitLimit) -> None:
 
 
 async def _tells_of_new_terms_only(self: Observing) -> Leader | None:
-    before = self._leader
+    before = self._succession.leader
     while (leader := await _NEXT(self)) and before and leader.token == before.token:
         pass
     return leader
@@ -122,14 +126,14 @@ _TESTS = {
 
 MUTANTS = (
     _mutant("once: a refused mark is ignored", Promise.WINDOW, patch(Once, "_mark", _trusts_its_look), 134),
-    _mutant("once: the mark ends too soon", Promise.WINDOW, patch(once, "mark_ttl_ms", lambda _: 250), 30),
-    _mutant("once: success is not recorded", Promise.WINDOW, patch(Once, "_done", Once.give_up), 30),
+    _mutant("once: the mark ends too soon", Promise.WINDOW, patch(once, "mark_ttl_ms", lambda _: 250), 134),
+    _mutant("once: success is not recorded", Promise.WINDOW, patch(Once, "_done", Once.give_up), 134),
     _mutant("once: a failure counts as success", Promise.WINDOW, patch(Once, "leave", _records_failures), 30),
-    _mutant("once: the window never moves on", Promise.WINDOW, patch(Once, "_find_window", _stays_in_one_window), 30),
-    _mutant("once: runs share the lock", Promise.ONE_HOLDER, patch(Once, "_new_hold", _shared_hold), 30),
-    _mutant("once: a skipped run keeps the lock", Promise.NOTHING_LEFT, patch(Once, "abandon", _nothing), 30),
-    _mutant("claim: done only releases", Promise.WORK, patch(Claim, "done", Claim.release), 61),
-    _mutant("claim: done ends a newer offer", Promise.WORK, patch(Finish, "_send", _withdraws_without_a_token), 61),
+    _mutant("once: the window never moves on", Promise.WINDOW, patch(Once, "_find_window", _stays_in_one_window), 134),
+    _mutant("once: runs share the lock", Promise.ONE_HOLDER, patch(Once, "_new_hold", _shared_hold), 134),
+    _mutant("once: a skipped run keeps the lock", Promise.NOTHING_LEFT, patch(Once, "abandon", _nothing), 134),
+    _mutant("claim: done only releases", Promise.WORK, patch(Claim, "done", _only_releases), 61),
+    _mutant("claim: done ends a newer offer", Promise.WORK, patch(Finish, "_send", _withdraws_without_a_token), 31),
     _mutant("claim: offers expire", Promise.WORK, patch(claims, "ask_each", _marks_expire), 61),
     _mutant("claim: waits in one group", Promise.FREE, patch(Claim, "_wait_in_all", _waits_in_one_group), 67),
     _mutant("claim: other grants are kept", Promise.NOTHING_LEFT, patch(Claim, "_give_back_others", _nothing), 61),

@@ -67,6 +67,6 @@ MUTANTS = (
         "usage: only the last report counts",
         Promise.COUNTED,
         patch(key_use, "_sum", lambda _, new: new),
-        (Simulation(first=38), _KEY_USE),
+        (Simulation(first=46), _KEY_USE),
     ),
 )
