@@ -10,6 +10,7 @@ from holdfast.protocol.messages import Beat, MetaRecord
 from holdfast_router.grpc import GrpcServer
 from holdfast_router.meta.directory import Directory
 from holdfast_router.operations import Caller, Operations
+from holdfast_router.operations.recent_callers import RecentCallers
 from holdfast_router.operations.requests import Acquire, Done, Get, LockState, Release, Watch
 from holdfast_router.operations.requests import Grant as Granted
 from tests.support.tenants import meta_of
@@ -24,6 +25,7 @@ class Failing:
         self._directory = directory
         self.error: BaseException | None = None
         self.callers: list[Caller] = []
+        self.recent_callers = RecentCallers()
         self.shown = 0
         """The number of states produced for the lock ``BUSY``, which changes continuously."""
         self.watched = 0
