@@ -15,6 +15,7 @@ from holdfast.protocol.limits import CONNECTIONS_MAX
 from holdfast.v1 import locks_pb2 as pb
 from holdfast.v1.types_pb2 import Grant
 from holdfast_router.grpc import calls, server, standard
+from holdfast_router.operations.recipe_requests import Claim, Finish, Withdraw
 from holdfast_router.operations.request_limits import RESERVE_PART, has_priority
 from holdfast_router.operations.requests import (
     Acquire,
@@ -236,6 +237,7 @@ async def test_release_is_admitted_even_when_its_address_is_at_the_call_limit(
 def test_priority_rpcs_match_priority_operations() -> None:
     types = {"Acquire": Acquire, "Release": Release, "Renew": Renew, "Get": Get, "Check": Check, "Batch": Batch}
     types |= {"Create": CreateSession, "KeepAlive": KeepSession, "End": EndSession, "Watch": Watch}
+    types |= {"Done": Finish, "Claim": Claim, "Withdraw": Withdraw}
     assert {name for name, kind in types.items() if has_priority(kind)} == set(calls.PRIORITY_RPCS)
 
 
