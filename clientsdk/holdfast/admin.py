@@ -53,6 +53,7 @@ from .protocol.administration import (
     WaiterDetail,
     decode_result,
 )
+from .protocol.backup import BackupRequest
 from .protocol.changes import CHANGE_ID_BYTES, DeleteTenant, ResumeTenant, RevokeKey, SuspendTenant
 from .protocol.deadlocks import DeadlockInfo, DeadlockWaiter
 from .protocol.errors import BadMessage, Conflict, HoldfastError, InvalidArgument, OutcomeUnknown, Unavailable
@@ -651,7 +652,7 @@ class Admin:
         """Fetch one page of a listing, and wait if necessary: a long listing exceeds the tenant's rate by itself."""
         return await when_admitted(lambda: self._request_newer(request, kind), self._timeout_s)
 
-    async def _request_newer(self, request: AdminRequest, kind: type[T]) -> T:
+    async def _request_newer(self, request: AdminRequest | BackupRequest, kind: type[T]) -> T:
         """Send a request that routers of earlier releases do not know, and raise ``Conflict`` if the router is one."""
         try:
             return await self._request(request, kind)
@@ -673,8 +674,9 @@ class Admin:
         assert self._connection is not None
         return self._connection
 
-    async def _request(self, request: AdminRequest, kind: type[T]) -> T:
-        request = understood(request)
+    async def _request(self, request: AdminRequest | BackupRequest, kind: type[T]) -> T:
+        if not isinstance(request, BackupRequest):
+            request = understood(request)
         connection = await self._connected()
         number, self._next = self._next, self._next % 0xFFFFFFFF + 1
         answer: asyncio.Future[bytes] = asyncio.get_running_loop().create_future()

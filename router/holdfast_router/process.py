@@ -40,6 +40,7 @@ from .grpc import GrpcServer
 from .http.server import HttpServer
 from .meta.client import InternalClient
 from .meta.directory import Directory, MetaWatchdog
+from .meta.snapshots import Snapshots
 from .meta.upgrade import Upgrade
 from .metrics import Metrics
 from .operations import Operations
@@ -133,6 +134,7 @@ class Router:
             deadlocks=self.deadlocks.listed,
             draw=draw,
             upgrade=lambda: Upgrade(self._node_connections, self._groups).run(),
+            snapshots=lambda: Snapshots(self._node_connections, self._groups),
             roles=self._groups.roles,
             handovers=lambda tenants: self._status.handovers(tenants),  # noqa: PLW0108 - created below
             health=lambda tenant: self._status.health(tenant),  # noqa: PLW0108 - created below

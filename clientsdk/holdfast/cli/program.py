@@ -16,6 +16,7 @@ from holdfast.protocol.redact import without_secrets
 
 from . import admin, contention, inspect, servers, tenants
 from .agent import agent
+from .backup import backup
 from .bench import bench
 from .certs import certs
 from .deadlocks import deadlocks
@@ -73,6 +74,7 @@ program.command(cls=servers.ServerCommand, rich_help_panel=SERVERS)(servers.rout
 program.add_typer(agent, name="agent", rich_help_panel=SERVERS)
 program.command(rich_help_panel=SERVERS)(certs)
 program.command(rich_help_panel=SERVERS)(upgrade)
+program.command(rich_help_panel=SERVERS)(backup)
 program.add_typer(tenants.tenant, name="tenant", rich_help_panel=ADMINISTRATION)
 program.add_typer(tenants.key, name="key", rich_help_panel=ADMINISTRATION)
 program.add_typer(admin.sessions, name="sessions", rich_help_panel=ADMINISTRATION)

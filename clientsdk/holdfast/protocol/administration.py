@@ -11,6 +11,7 @@ from typing import Annotated, Any, Literal
 import msgspec
 from msgspec import Meta, Struct
 
+from .backup import BackupRequest
 from .changes import DeleteTenant, ResumeTenant, RevokeKey, SuspendTenant
 from .deadlocks import DeadlockInfo
 from .frames import decoder
@@ -747,7 +748,7 @@ class AdminCall(Struct, frozen=True):
     """The body of an ADMIN request. ``id`` is 16 bytes that are unique per request and stay the same on a retry."""
 
     id: bytes
-    request: AdminRequest
+    request: AdminRequest | BackupRequest
 
 
 decode_call = decoder(AdminCall)

@@ -89,6 +89,9 @@ class Msg(enum.IntEnum):
     """SDK to router, if its WELCOME has ``finds_deadlocks``: :class:`holdfast.protocol.deadlocks.WaitReport`."""
     DEADLOCK = 31
     """Router to an SDK that has sent WAITS: :class:`holdfast.protocol.deadlocks.DeadlockNotice`."""
+    BACKUP = 32
+    """Router to a node that supports level 5: a request for a snapshot. The response is also a BACKUP
+    (``holdfast.protocol.backup``)."""
     MEMBERS = 40
     """Node to node and node to router, at every change: :class:`holdfast.servers.address_book.Addresses`."""
 

@@ -6,7 +6,8 @@ import asyncio
 from collections.abc import Awaitable, Callable, Coroutine
 from typing import Any, Final, Protocol
 
-from holdfast.protocol.administration import LOOKS, ClusterHealth, ClusterLevel, decode_call
+from holdfast.protocol.administration import LOOKS, AdminCall, AdminResult, ClusterHealth, ClusterLevel, decode_call
+from holdfast.protocol.backup import BackupRequest, BackupResult
 from holdfast.protocol.changes import Note
 from holdfast.protocol.deadlocks import DeadlockInfo
 from holdfast.protocol.errors import Code, HoldfastError, Throttled, Unavailable
@@ -22,7 +23,9 @@ from ..dispatch.records import Outcome, PendingBatch
 from ..meta.client import InternalClient, MetadataClient
 from ..meta.directory import Directory
 from ..meta.reporter import KeyReporter
+from ..meta.snapshots import Snapshots
 from ..peers import Peers
+from .backups import BackupAdmin
 from .locks import LockAdmin, State, StateBefore, together
 from .service import Administration
 from .usage import Handovers, UsageAdmin
@@ -63,6 +66,7 @@ class Auditor:
         deadlocks: Returns the deadlocks of a tenant that involve a name prefix.
         draw: Returns the given number of random bytes.
         upgrade: Raises the cluster to the newest level.
+        snapshots: Returns the source of the snapshots for a backup.
         roles: Returns the current leader of each group.
         handovers: Fetches the tenants' hand-over latency histograms from the nodes.
         health: Returns the state of the cluster as the given tenant may see it.
@@ -78,6 +82,7 @@ class Auditor:
         deadlocks: Callable[[int, str], list[DeadlockInfo]],
         draw: Callable[[int], bytes],
         upgrade: Callable[[], Awaitable[ClusterLevel]],
+        snapshots: Callable[[], Snapshots],
         roles: Callable[[], list[GroupRole]],
         handovers: Handovers,
         health: Callable[[int], Awaitable[ClusterHealth]],
@@ -96,6 +101,7 @@ class Auditor:
         self.administration = Administration(
             directory, self._metadata, lock_admin, self.admin_limiter, upgrade, self.usage, deadlocks, health
         )
+        self._backups = BackupAdmin(directory, self._metadata, snapshots)
         self._tasks: set[asyncio.Task[None]] = set()
 
     async def close(self) -> None:
@@ -119,9 +125,7 @@ class Auditor:
             if changes := not isinstance(call.request, LOOKS):
                 caller.changing += 1
             with self._directory.meters.administration(caller.principal, caller.host):
-                result = await self.administration.execute(
-                    caller.principal, call.request, caller.connection.peer, call.id
-                )
+                result = await self._execute(caller.principal, call, caller.connection.peer)
         except UNREADABLE as error:
             _reply(caller, request, Msg.REFUSED, Refusal(Code.BAD_MESSAGE, f"cannot decode this request: {error}"))
         except HoldfastError as error:
@@ -131,6 +135,12 @@ class Auditor:
         finally:
             if changes:
                 caller.changed()
+
+    async def _execute(self, principal: Principal, call: AdminCall, address: str) -> AdminResult | BackupResult:
+        if isinstance(call.request, BackupRequest):
+            self.admin_limiter.check(principal.tenant)
+            return await self._backups.execute(principal, call.request, address)
+        return await self.administration.execute(principal, call.request, address, call.id)
 
     async def note(self, principal: Principal, address: str, action: str, name: str, reason: str) -> Ended:
         """Record an intended action on a lock in the audit log, and return a function that records its outcome.

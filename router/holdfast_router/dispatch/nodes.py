@@ -60,7 +60,7 @@ class NodeConnections:
         on_events: Callable[[int, bytes], None],
         on_watched: Callable[[int, int, bytes], None],
     ) -> None:
-        self._cluster = cluster
+        self.cluster = cluster
         self._secret = secret
         self._peers = peers
         self._tls = tls
@@ -78,6 +78,8 @@ class NodeConnections:
         self._dialers: dict[int, asyncio.Task[None]] = {}
         self.live: dict[int, Connection] = {}
         """The open connections, by node."""
+        self.levels: dict[int, int] = {}
+        """The newest level that each node supported when it last connected."""
         self._asked: dict[int, asyncio.Future[bytes]] = {}
         self._next_request = 0
         self._is_closed = False
@@ -150,7 +152,7 @@ class NodeConnections:
                 return
             connection.receivers[Msg.ANSWERS] = self._on_answers
             connection.receivers[Msg.TIMES] = self._on_times
-            self.live[node] = connection
+            self.live[node], self.levels[node] = connection, welcome.levels[1]
             if welcome.levels[1] >= HARDENED:
                 self._peers.node_up(node, connection)
             self._on_up()
@@ -161,8 +163,8 @@ class NodeConnections:
                 self._peers.node_down(node)
                 self._on_down(node)
 
-        tls, name, identity = self._tls, node_name(node, self._cluster), self._peers.me.identity
-        hello = Hello(PROTOCOL_VERSION, Role.ROUTER, self._secret, self._cluster, 0, identity, levels=KNOWN, to=node)
+        tls, name, identity = self._tls, node_name(node, self.cluster), self._peers.me.identity
+        hello = Hello(PROTOCOL_VERSION, Role.ROUTER, self._secret, self.cluster, 0, identity, levels=KNOWN, to=node)
         task = self._dialers[node]
         dialer: Dialer = Dialer(
             lambda: self._book.next_attempt(node, list(self.live)),
@@ -199,7 +201,7 @@ class NodeConnections:
                 connection.abort(refusal.error())
             else:
                 self._on_refused(group, request, refusal)
-        elif kind in (Msg.STATUS, Msg.REQUIRE, Msg.RISE):
+        elif kind in (Msg.STATUS, Msg.REQUIRE, Msg.RISE, Msg.BACKUP):
             waiting = self._asked.get(request)
             if waiting is not None and not waiting.done():
                 waiting.set_result(body)

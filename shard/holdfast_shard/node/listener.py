@@ -101,11 +101,13 @@ class Listener:
         requires: Callable[[], int],
         clocks: Clocks,
         on_level: Callable[[int, int, int, Told], None],
+        on_backup: Callable[[bytes], bytes],
     ) -> None:
         """Create a listener. ``requires`` returns the level that callers must support.
 
         ``on_level`` handles a router's REQUIRE or RISE request. It receives the message kind, the group, the level and
-        a callback for the result. ``addresses`` returns the body of a MEMBERS message.
+        a callback for the result. ``addresses`` returns the body of a MEMBERS message. ``on_backup`` returns the
+        response to a BACKUP message.
         """
         self._formation = formation
         self._node = node
@@ -124,6 +126,7 @@ class Listener:
         self._requires = requires
         self._clocks = clocks
         self._on_level = on_level
+        self._on_backup = on_backup
         self._loop = asyncio.get_running_loop()
         self._turn_end = turn_end()
         self._new = NewConnections("node")
@@ -221,6 +224,8 @@ class Listener:
             self._on_levels(connection, kind, group, request, body)
         elif kind in (Msg.ROUTERS, Msg.RELAY) and caller.role == Role.ROUTER:
             self._on_relay(caller, kind, request, body)
+        elif kind == Msg.BACKUP and caller.role == Role.ROUTER:
+            connection.send(Msg.BACKUP, 0, request, self._on_backup(body))
         elif kind == Msg.STATUS:
             self._on_status(connection, request, body)
         elif kind == Msg.TENANT_IDS and caller.role == Role.BALANCER:

@@ -33,6 +33,7 @@ from ..machine import META_GROUP, LockMachine, MetaMachine
 from ..machine.quota_shares import Report
 from ..raft import ReplicaConfig, Role
 from ..raft.disk import DiskError
+from .backups import SnapshotServer
 from .controller import Controller
 from .engine_loop import MARK_AFTER_S, SNAPSHOT_PAUSE_S, SNAPSHOT_STEP_S, TIMER_MIN_S, TURN_S, TURNS_MAX, EngineLoop
 from .environment import Clocks, NodeEnvironment
@@ -144,6 +145,7 @@ class Node:
         )
         self.executor = StepExecutor(number, self.engine, self._now, keeps_leaders=keep_leaders)
         self.controller = Controller(number, self.executor, self._now)
+        self._snapshots = SnapshotServer(number, self.engine)
         self.listener = Listener(
             self.formation,
             number,
@@ -162,6 +164,7 @@ class Node:
             requires=lambda: self.formation.requires,
             clocks=self._clocks,
             on_level=self._on_level,
+            on_backup=self._snapshots.respond,
         )
         meta = self.engine.machines.get(META_GROUP)
         self._meta = meta if isinstance(meta, MetaMachine) else None
@@ -303,6 +306,7 @@ class Node:
         self.members.close()
         await self.peers.close()
         await self.listener.close()
+        self._snapshots.close()
         self.engine.close()
 
     # Levels.

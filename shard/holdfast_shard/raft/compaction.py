@@ -125,9 +125,14 @@ class Compaction:
         covered = self.snapshot.index if self.snapshot else 0
         self._size_at_snapshot = self._replica.log.size_bytes - self._replica.log.bytes_after(covered)
 
+    @property
+    def is_writing(self) -> bool:
+        """Whether a snapshot job is running. No other job may begin until it is done."""
+        return self._job is not None and not self._job.done
+
     def due(self) -> SnapshotJob | None:
         """Start and return a snapshot job if the log since the last snapshot exceeds its size limit."""
-        if self._job is not None and not self._job.done:
+        if self.is_writing:
             return None
         size = self._replica.log.size_bytes - self._size_at_snapshot
         limit = max(self._config.snapshot_log_bytes, self.snapshot.size if self.snapshot else 0)

@@ -65,7 +65,7 @@ class Snapshot:
 
     def chunks(self) -> Iterator[bytes]:
         """Iterate over the state machine's chunks. Raise SnapshotDamaged if the file has been corrupted."""
-        return _chunks(self._file, self._name)
+        return read_chunks(self._file, self._name)
 
     def renamed(self, name: str) -> Snapshot:
         return Snapshot(self._disk, self._file, name, self.index, self.term, self.crc)
@@ -95,7 +95,8 @@ class _Reader:
         return self._buffer[self._at - length : self._at]
 
 
-def _chunks(file: ReadFile, name: str) -> Iterator[bytes]:
+def read_chunks(file: ReadFile, name: str) -> Iterator[bytes]:
+    """Yield the verified chunks of a snapshot file. Raise SnapshotDamaged if a chunk is corrupt or missing."""
     reader = _Reader(file)
     reader.take(_BEGIN_BYTES)
     left = file.size - _BEGIN_BYTES - _END_BYTES
@@ -134,7 +135,7 @@ def _verify(file: ReadFile, name: str) -> tuple[int, int, int, int]:
         crc = zlib.crc32(file.read(offset, min(_READ_BYTES, body_bytes - offset)), crc)
     if file.read(body_bytes, _CRC.size) != _CRC.pack(crc):
         raise SnapshotDamaged(f"{name}: the file checksum is wrong")
-    for _ in _chunks(file, name):
+    for _ in read_chunks(file, name):
         pass
     return group, index, term, crc
 

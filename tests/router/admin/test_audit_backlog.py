@@ -36,6 +36,7 @@ class Router:
             submit=lambda group, batch: self.submitted.append(group),
             deliver=lambda group, outcome: self.told.put_nowait(outcome),
             draw=bytes,
+            snapshots=cast(Any, None),
             upgrade=cast(Any, None),
             roles=list,
             deadlocks=cast(Any, None),

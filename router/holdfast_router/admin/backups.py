@@ -1,0 +1,40 @@
+"""Executes the requests of ``holdfast backup``. Only the SDK's protocol carries them."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from holdfast.protocol.administration import Done
+from holdfast.protocol.backup import BackupRequest, BackupResult, OpenSnapshot, ReadSnapshot, StartBackup
+from holdfast.protocol.changes import Note
+from holdfast.protocol.errors import Forbidden
+from holdfast.protocol.permissions import check_permission
+from holdfast.protocol.tenants import OPERATOR, KeyRole, Principal
+
+from ..meta.client import MetadataClient
+from ..meta.directory import Directory
+from ..meta.snapshots import Snapshots
+
+
+class BackupAdmin:
+    """Checks the caller's key for each request of a backup, and writes the audit records."""
+
+    def __init__(self, directory: Directory, metadata: MetadataClient, snapshots: Callable[[], Snapshots]) -> None:
+        self._directory = directory
+        self._metadata = metadata
+        self._snapshots = snapshots
+
+    async def execute(self, principal: Principal, request: BackupRequest, address: str) -> BackupResult | Done:
+        """Execute a request. Raises :class:`Forbidden`, :class:`Conflict`, :class:`Overloaded` or
+        :class:`Unavailable`."""
+        if principal.tenant != OPERATOR:
+            raise Forbidden("only the operator may take a backup")
+        check_permission(principal, KeyRole.ADMIN, "")
+        self._directory.check_fresh()
+        if isinstance(request, OpenSnapshot):
+            return await self._snapshots().open(request)
+        if isinstance(request, ReadSnapshot):
+            return await self._snapshots().read(request)
+        outcome = "" if isinstance(request, StartBackup) else f"{request.size} bytes"
+        await self._metadata.note(principal, address, Note(OPERATOR, "cluster.backup", "cluster", {}, outcome=outcome))
+        return self._snapshots().start() if isinstance(request, StartBackup) else Done("cluster")

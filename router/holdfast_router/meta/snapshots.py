@@ -1,0 +1,64 @@
+"""Fetches snapshots from the nodes for ``holdfast backup``. The router keeps no state between the requests."""
+
+from __future__ import annotations
+
+import time
+from typing import Final
+
+from holdfast.protocol.backup import (
+    BackupStarted,
+    NodeResponse,
+    OpenedSnapshot,
+    OpenSnapshot,
+    ReadSnapshot,
+    SnapshotPiece,
+    decode_node_response,
+)
+from holdfast.protocol.errors import Conflict, Unavailable
+from holdfast.protocol.frames import encode
+from holdfast.protocol.levels import HARDENED
+from holdfast.protocol.messages import Msg
+
+from ..dispatch.groups import Groups
+from ..dispatch.nodes import NodeConnections
+
+RESPONSE_S: Final = 5.0
+"""The timeout for a node's response."""
+
+
+class Snapshots:
+    """Passes requests for snapshots on to nodes. The methods raise ``Unavailable`` if the node fails, and ``Conflict``
+    if its release has no backups."""
+
+    def __init__(self, node_connections: NodeConnections, groups: Groups) -> None:
+        self._node_connections = node_connections
+        self._groups = groups
+
+    def start(self) -> BackupStarted:
+        return BackupStarted(self._node_connections.cluster, sorted(self._groups.leaders))
+
+    async def open(self, request: OpenSnapshot) -> OpenedSnapshot:
+        node, taken_ms = self._groups.leaders.get(request.group), int(time.time() * 1000)
+        if not node:
+            raise Unavailable(f"group {request.group} has no leader")
+        return OpenedSnapshot(node, (await self._request(node, request)).handle, taken_ms)
+
+    async def read(self, request: ReadSnapshot) -> SnapshotPiece:
+        piece = (await self._request(request.node, request)).piece
+        assert piece is not None, "a node responds to a read with a piece or a refusal"
+        return piece
+
+    async def _request(self, node: int, request: OpenSnapshot | ReadSnapshot) -> NodeResponse:
+        if node in self._node_connections.live and self._node_connections.levels[node] < HARDENED:
+            raise Conflict(
+                f"node {node} runs a release without backups: install this release on every node, or stop the nodes "
+                "and use 'holdfast backup --data'"
+            )
+        try:
+            body = await self._node_connections.ask(node, Msg.BACKUP, 0, encode(request), RESPONSE_S)
+        except TimeoutError:
+            raise Unavailable(f"node {node} does not respond") from None
+        response = decode_node_response(body)
+        if response.refusal is not None:
+            raise response.refusal.error()
+        return response

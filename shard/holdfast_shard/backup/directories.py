@@ -1,0 +1,217 @@
+"""Builds a backup from the data directories of stopped nodes, without changing them.
+
+Each group is taken from the replica with the most recent log, and that whole log is applied. Without a majority it is
+unknown which of the last entries were committed, and dropping a committed entry is worse than keeping another one.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import fcntl
+import os
+from collections.abc import Callable, Iterator, Sequence
+from pathlib import Path
+from typing import NamedTuple, Self
+
+from holdfast.servers.formation import FormationError
+
+from ..formation import Formation, load_directory
+from ..machine import META_GROUP, LockMachine, Machine, MetaMachine, NewerRelease
+from ..machine.text_rules import PythonUnknown
+from ..raft import LogDamaged
+from ..raft.disk import LOCK_FILE, AppendFile, DiskError, RealDisk
+from ..raft.journal import Journal, JournalDamaged
+from ..raft.log import NO_OP, Log
+from ..raft.segments import segment_number
+from ..raft.snapshots import Snapshot, SnapshotDamaged, SnapshotStore
+from .file import Backup, BackupUnusable, BackupWriter, Part
+from .summary import read_head, read_meta
+
+
+class GroupsMissing(Exception):
+    """The directories and the earlier backup do not contain enough for a backup."""
+
+
+class _DiscardedFile:
+    """A file that discards what is written to it."""
+
+    size = 0
+
+    def write(self, data: bytes) -> None: ...
+    def write_all(self, buffers: Sequence[bytes]) -> None: ...
+    def sync(self) -> None: ...
+    def trim(self) -> None: ...
+    def close(self) -> None: ...
+
+
+class _ReadOnlyDisk(RealDisk):
+    """A directory that discards all changes, so that a node's own recovery code can read it."""
+
+    def append(self, name: str, *, ahead: bool = False) -> AppendFile:
+        return _DiscardedFile()
+
+    def truncate(self, name: str, size: int) -> None: ...
+    def write_again(self, name: str, offset: int) -> None: ...
+    def rename(self, old: str, new: str) -> None: ...
+    def remove(self, name: str) -> None: ...
+    def sync_directory(self) -> None: ...
+
+    def lock(self) -> None:
+        """Take shared locks on what a running node locks exclusively, without creating the lock file."""
+        try:
+            fcntl.flock(self._fd, fcntl.LOCK_SH | fcntl.LOCK_NB)
+            if self.exists(LOCK_FILE):
+                self._lock_fd = os.open(self._path / LOCK_FILE, os.O_RDONLY)
+                fcntl.flock(self._lock_fd, fcntl.LOCK_SH | fcntl.LOCK_NB)
+        except BlockingIOError:
+            raise BackupUnusable(
+                f"{self.place} is in use by a running node: stop it, or leave out --data to back up a running cluster"
+            ) from None
+
+
+class _Position(NamedTuple):
+    """The last entry of a log. Positions compare as Raft compares the logs of candidates."""
+
+    term: int
+    last_index: int
+
+
+class _Directory:
+    """The data directory of one stopped node."""
+
+    def __init__(self, path: Path, closing: contextlib.ExitStack) -> None:
+        self.path = path
+        with self.reading():
+            if not path.is_dir():
+                raise BackupUnusable(f"{path} must be the data directory of a node, but it is not a directory")
+            self._disk = closing.enter_context(contextlib.closing(_ReadOnlyDisk(path)))
+            self._disk.lock()
+            self.formation, self._record = load_directory(self._disk)
+            journal = [path / name for name in self._disk.names() if segment_number(name) is not None]
+            self.written_ms = int(max(file.stat().st_mtime for file in journal or [path]) * 1000)
+
+    def replicas(self, report: Callable[[str], None]) -> Iterator[tuple[int, Log, Snapshot | None]]:
+        """Yield the group, log and snapshot of each replica that has state. Report and skip damaged replicas."""
+        with self.reading():
+            journal, recovered = Journal.open(self._disk)
+            for group in self.formation.members_of(self._record.node):
+                try:
+                    snapshot = SnapshotStore(self._disk, group).latest()
+                    anchor = None if snapshot is None else (snapshot.index, snapshot.term)
+                    log = Log(group, journal, recovered.pop(group, None), anchor)
+                except (SnapshotDamaged, LogDamaged) as error:
+                    report(f"group {group}: skipping the damaged replica in {self.path}: {error}")
+                    continue
+                # A replacement that never caught up has only the genesis, which says nothing about the group.
+                if log.last_index > 1:
+                    yield group, log, snapshot
+
+    @contextlib.contextmanager
+    def reading(self) -> Iterator[None]:
+        try:
+            yield
+        except PythonUnknown as error:
+            raise BackupUnusable(
+                f"cannot use {self.path}: {error}; set HOLDFAST_REPLAY_AS_PYTHON to the Python version under which the "
+                "earlier release last ran (docs/operations/upgrading.md)"
+            ) from None
+        except JournalDamaged as error:
+            raise BackupUnusable(
+                f"cannot use {self.path}: {error.file} is damaged at byte {error.offset}; leave this directory out"
+            ) from None
+        except (FormationError, NewerRelease, SnapshotDamaged, DiskError, OSError, ValueError) as error:
+            raise BackupUnusable(f"cannot use {self.path}: {error}") from None
+
+
+class Survivors:
+    """The data directories that remain of a cluster, and optionally an earlier backup. Use it as a context manager.
+
+    The nodes cannot start while it is open. ``report`` receives progress messages. See :class:`TextRules` for
+    ``python``. The constructor raises :class:`BackupUnusable`.
+    """
+
+    def __init__(
+        self, paths: Sequence[Path], fill: Backup | None, report: Callable[[str], None], python: str | None = None
+    ) -> None:
+        self._fill = fill
+        self._report = report
+        self._python = python
+        with contextlib.ExitStack() as closing:
+            self._directories = [_Directory(path, closing) for path in paths]
+            first = self._directories[0]
+            self.cluster = first.formation.cluster
+            others = [(each.path, each.formation.cluster) for each in self._directories]
+            for path, cluster in others if fill is None else [*others, (fill.path, fill.cluster)]:
+                if cluster != self.cluster:
+                    raise BackupUnusable(
+                        f"{path} must belong to cluster {self.cluster} like {first.path}, got {cluster}"
+                    )
+            self._closing = closing.pop_all()
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self._closing.close()
+
+    def write(self, writer: BackupWriter) -> None:
+        """Add the most recent state of each group to a backup, and omit the lock groups of which nothing remains.
+
+        Raises :class:`GroupsMissing` if nothing remains of the meta group, and :class:`BackupUnusable`.
+        """
+        sources = self._choose()
+        if META_GROUP not in sources:
+            raise GroupsMissing(
+                "no directory has a replica of the meta group, which stores the tenants and keys: add the directory of "
+                "another node with --data, or an earlier backup with --fill"
+            )
+        for directory in self._directories:
+            if directory in sources.values():
+                self._add_replicas(directory, {group for group in sources if sources[group] is directory}, writer)
+        for group, source in sorted(sources.items()):
+            if isinstance(source, Backup):
+                self._report(f"group {group}: copying it from {source.path}")
+                writer.add(source.parts[group], source.chunks(group))
+
+    def _choose(self) -> dict[int, _Directory | Backup]:
+        """Return the source with the most recent state of each group."""
+        found: list[tuple[int, _Position, _Directory | Backup]] = []
+        for directory in self._directories:
+            self._report(f"reading {directory.path}")
+            replicas = directory.replicas(self._report)
+            found += [(group, _Position(log.last_term, log.last_index), directory) for group, log, _ in replicas]
+        if self._fill is not None:
+            found += [(group, _position_in(self._fill, group), self._fill) for group in self._fill.parts]
+        sources: dict[int, _Directory | Backup] = {}
+        for group, _, source in sorted(found, key=lambda each: each[1], reverse=True):
+            sources.setdefault(group, source)
+        return sources
+
+    def _add_replicas(self, directory: _Directory, groups: set[int], writer: BackupWriter) -> None:
+        for group, log, snapshot in directory.replicas(lambda _: None):
+            if group in groups:
+                self._report(f"group {group}: applying the log in {directory.path} up to entry {log.last_index}")
+                with directory.reading():
+                    machine = self._replayed(directory.formation, group, log, snapshot)
+                writer.add(Part(group, directory.written_ms), machine.export())
+                del machine  # Only one group is in memory at a time.
+
+    def _replayed(self, formation: Formation, group: int, log: Log, snapshot: Snapshot | None) -> Machine:
+        machine: Machine
+        if group == META_GROUP:
+            machine = MetaMachine(formation.meta(), formation.first_level, self._python)
+        else:
+            machine = LockMachine(formation.genesis(group))
+        if snapshot is not None:
+            machine.restore(snapshot.chunks())
+        for command, index, term in log.entries(log.applied_index + 1):
+            machine.apply(index, term, None if command == NO_OP else command[1:])
+        return machine
+
+
+def _position_in(backup: Backup, group: int) -> _Position:
+    if group == META_GROUP:
+        meta = read_meta(backup)
+        return _Position(meta.term, meta.applied_index)
+    head = read_head(backup, group)
+    return _Position(head.term, head.index)

@@ -1,0 +1,100 @@
+"""Builds a backup from a running cluster, by fetching a new snapshot of each group through a router."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable
+from typing import Final, Protocol, TypeVar
+
+from holdfast.protocol.backup import (
+    BackupRequest,
+    BackupStarted,
+    OpenedSnapshot,
+    OpenSnapshot,
+    ReadSnapshot,
+    SnapshotPiece,
+)
+from holdfast.protocol.errors import NotLeader, OutcomeUnknown, Overloaded, Unavailable
+
+from ..machine import META_GROUP
+from ..raft.snapshots import SnapshotDamaged, read_chunks
+from .file import BackupWriter, Part
+
+RETRY_FOR_S: Final = 30.0
+"""The time after a group's first failure during which it is tried again. It allows for an election or a restart."""
+RETRY_S: Final = 0.5
+SNAPSHOT_S: Final = 1800.0
+"""The time limit for a leader to write its snapshot."""
+POLL_MIN_S: Final = 0.005
+POLL_MAX_S: Final = 0.25
+
+T = TypeVar("T")
+
+
+class Router(Protocol):
+    """A connection to a router with the operator's key."""
+
+    def call(self, request: BackupRequest, kind: type[T]) -> T:
+        """Send a request and return its result. Raises ``HoldfastError``."""
+
+
+class _RemoteFile:
+    """The snapshot file at a node. The constructor waits until the node has written it."""
+
+    def __init__(self, router: Router, opened: OpenedSnapshot) -> None:
+        self._router = router
+        self._opened = opened
+        deadline, pause_s = time.monotonic() + SNAPSHOT_S, POLL_MIN_S
+        while not (first := self._piece(0)).size:
+            if time.monotonic() >= deadline:
+                raise Unavailable(f"node {opened.node} has not written its snapshot within {SNAPSHOT_S:g} s")
+            time.sleep(pause_s)
+            pause_s = min(2 * pause_s, POLL_MAX_S)
+        self.size = first.size
+        self._first = first.data
+
+    def read(self, offset: int, length: int) -> bytes:
+        end = min(offset + length, self.size)
+        data = bytearray(self._first[offset:end])
+        while offset + len(data) < end and (more := self._piece(offset + len(data)).data):
+            data += more
+        return bytes(data[:length])
+
+    def close(self) -> None:
+        """Do nothing, because the node closes a snapshot that is no longer read."""
+
+    def _piece(self, offset: int) -> SnapshotPiece:
+        return self._router.call(ReadSnapshot(self._opened.node, self._opened.handle, offset), SnapshotPiece)
+
+
+def download(router: Router, started: BackupStarted, writer: BackupWriter, report: Callable[[str], None]) -> None:
+    """Add a new snapshot of every group to a backup. ``report`` receives progress messages.
+
+    The meta group comes last, so that it knows every tenant that has rows in a lock group. Raises ``Unavailable`` if a
+    group keeps failing, and other errors of the router at once.
+    """
+    groups = sorted(started.groups, key=lambda group: (group == META_GROUP, group))
+    for count, group in enumerate(groups, start=1):
+        report(f"group {group}: taking a snapshot ({count} of {len(groups)})")
+        _add_group(router, group, writer, report)
+
+
+def _add_group(router: Router, group: int, writer: BackupWriter, report: Callable[[str], None]) -> None:
+    deadline: float | None = None
+    while True:
+        try:
+            opened = router.call(OpenSnapshot(group), OpenedSnapshot)
+            file = _RemoteFile(router, opened)
+            writer.add(Part(group, opened.taken_ms), read_chunks(file, f"the snapshot of node {opened.node}"))
+        except (NotLeader, Unavailable, OutcomeUnknown, Overloaded, SnapshotDamaged) as error:
+            if deadline is None:
+                report(f"group {group}: {error}; trying again for {RETRY_FOR_S:g} s")
+                deadline = time.monotonic() + RETRY_FOR_S
+            elif time.monotonic() >= deadline:
+                raise Unavailable(
+                    f"cannot back up group {group}: {error}. See 'holdfast status'. If the group has lost its "
+                    "majority, stop the nodes and use 'holdfast backup --data'"
+                ) from None
+            time.sleep(RETRY_S)
+        else:
+            return

@@ -1,0 +1,275 @@
+"""The backup file, which contains one snapshot of each group. docs/internals/backup-format.md specifies the format.
+
+The reader and the writer keep only one chunk of a snapshot in memory.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import hashlib
+import os
+import stat
+import struct
+import tempfile
+import zlib
+from collections.abc import Iterable, Iterator
+from pathlib import Path
+from typing import Annotated, Final, Self, TypeVar
+
+import msgspec
+
+from holdfast.protocol.frames import UNREADABLE
+
+from ..machine import META_GROUP
+from ..raft.append_file import sync_whole
+from ..raft.disk import TEMPORARY_SUFFIX
+from ..raft.snapshots import CHUNK_BYTES_MAX
+
+MAGIC: Final = b"HFBACKUP"
+VERSION: Final = 1
+_CRC: Final = struct.Struct("<I")
+_FILE_HEADER: Final = struct.Struct("<8sI")
+"""The magic bytes and the version. A CRC-32 of these fields follows them."""
+_RECORD_HEADER: Final = struct.Struct("<cII")
+"""The kind of a record, and the length and CRC-32 of its payload. A CRC-32 of these fields follows them."""
+_CLUSTER, _PART, _CHUNK, _END = b"C", b"G", b"S", b"E"
+_YEAR_10000_MS: Final = 253_402_300_800_000
+
+T = TypeVar("T")
+
+
+class BackupUnusable(Exception):
+    """A backup cannot be read or written. The message names the file or directory and the reason."""
+
+
+class _Cluster(msgspec.Struct, frozen=True):
+    cluster: str
+
+
+class Part(msgspec.Struct, frozen=True):
+    """The description of one group's snapshot in a backup."""
+
+    group: Annotated[int, msgspec.Meta(ge=0)]
+    taken_ms: Annotated[int, msgspec.Meta(ge=0, lt=_YEAR_10000_MS)]
+    """The Unix time in milliseconds at which the group had this state."""
+
+
+def _with_crc(fields: bytes) -> bytes:
+    return fields + _CRC.pack(zlib.crc32(fields))
+
+
+class Backup:
+    """A backup file whose checksums have been verified. Use it as a context manager.
+
+    The constructor reads the whole file. It raises :class:`BackupUnusable` if the file is unreadable, damaged or
+    truncated, or has a newer format.
+    """
+
+    def __init__(self, path: Path) -> None:
+        self.path = path
+        self.cluster = ""
+        self.parts: dict[int, Part] = {}
+        """The parts by group. The meta group is always present, but a lock group that was lost may be absent."""
+        self._offsets: dict[int, int] = {}
+        try:
+            # Without O_NONBLOCK, opening a named pipe would wait for a writer.
+            self._fd = os.open(path, os.O_RDONLY | os.O_NONBLOCK)
+        except OSError as error:
+            raise BackupUnusable(f"cannot read {path}: {error.strerror}") from None
+        try:
+            found = os.fstat(self._fd)
+            if not stat.S_ISREG(found.st_mode):
+                raise BackupUnusable(f"cannot read {path}: a backup must be a regular file")
+            self.size = found.st_size
+            self._verify()
+        except BaseException:
+            self.close()
+            raise
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+    def close(self) -> None:
+        if self._fd >= 0:
+            os.close(self._fd)
+            self._fd = -1
+
+    def chunks(self, group: int) -> Iterator[bytes]:
+        """Yield the chunks of a group's snapshot, exactly as its state machine exported them."""
+        for kind, _, payload, _ in self._records(self._offsets[group]):
+            if kind != _CHUNK:
+                return
+            yield payload
+
+    def _verify(self) -> None:
+        start = self._file_header()
+        digest = hashlib.sha256(start)
+        for kind, header, payload, end in self._records(len(start)):
+            if kind == _END:
+                if payload != digest.digest():
+                    raise self._damaged("its checksum is wrong")
+                if end != self.size:
+                    raise self._damaged(f"it has {self.size - end} unexpected bytes after its end")
+                break
+            digest.update(header)
+            digest.update(payload)
+            if kind == _CLUSTER and not self.cluster:
+                self.cluster = self._decoded(payload, _Cluster).cluster
+            elif kind == _PART and self.cluster:
+                part = self._decoded(payload, Part)
+                if part.group in self.parts:
+                    raise self._damaged(f"it contains group {part.group} twice")
+                self.parts[part.group], self._offsets[part.group] = part, end
+            elif kind != _CHUNK or not self.parts:
+                raise self._damaged(f"the record that ends at byte {end} is out of place")
+        if META_GROUP not in self.parts:
+            raise self._damaged("it does not contain the meta group")
+
+    def _file_header(self) -> bytes:
+        if not MAGIC.startswith(self._read(0, min(self.size, len(MAGIC)))):
+            raise BackupUnusable(f"{self.path} is not a Holdfast backup: it does not begin with {MAGIC.decode()}")
+        header = self._header(0, _FILE_HEADER)
+        _, version = _FILE_HEADER.unpack_from(header)
+        if version > VERSION:
+            raise BackupUnusable(
+                f"{self.path} was written by a newer release: its format has version {version}, but this release "
+                f"supports up to {VERSION}; install the release that wrote it"
+            )
+        return header
+
+    def _records(self, offset: int) -> Iterator[tuple[bytes, bytes, bytes, int]]:
+        """Yield the kind, header, payload and end offset of each record from ``offset`` on."""
+        while True:
+            header = self._header(offset, _RECORD_HEADER)
+            kind, length, crc = _RECORD_HEADER.unpack_from(header)
+            if length > CHUNK_BYTES_MAX:
+                raise self._damaged(f"the record at byte {offset} is too large")
+            payload = self._read(offset + len(header), length)
+            if zlib.crc32(payload) != crc:
+                raise self._damaged(f"the record at byte {offset} has a wrong checksum")
+            offset += len(header) + length
+            yield kind, header, payload, offset
+
+    def _header(self, offset: int, layout: struct.Struct) -> bytes:
+        header = self._read(offset, layout.size + _CRC.size)
+        if header != _with_crc(header[: layout.size]):
+            raise self._damaged(f"the header at byte {offset} has a wrong checksum")
+        return header
+
+    def _read(self, offset: int, length: int) -> bytes:
+        data = b""
+        try:
+            while len(data) < length and (more := os.pread(self._fd, length - len(data), offset + len(data))):
+                data += more
+        except OSError as error:
+            raise BackupUnusable(f"cannot read {self.path}: {error.strerror}") from None
+        if len(data) < length:
+            raise BackupUnusable(
+                f"{self.path} is truncated: it ends after {offset + len(data)} bytes; use another copy or backup"
+            )
+        return data
+
+    def _decoded(self, payload: bytes, kind: type[T]) -> T:
+        try:
+            return msgspec.json.decode(payload, type=kind)
+        except UNREADABLE as error:
+            raise self._damaged(f"a description is invalid: {error}") from None
+
+    def _damaged(self, why: str) -> BackupUnusable:
+        return damaged(self.path, why)
+
+
+def damaged(path: Path, why: str) -> BackupUnusable:
+    """Return the error for a backup with invalid contents."""
+    return BackupUnusable(f"{path} is damaged: {why}; use another copy or backup")
+
+
+def is_replaceable(path: Path) -> bool:
+    """Return whether writing a backup to ``path`` destroys nothing but an earlier backup."""
+    try:
+        with path.open("rb") as file:
+            return file.read(len(MAGIC)) in (b"", MAGIC)
+    except OSError:
+        return not os.path.lexists(path)
+
+
+class BackupWriter:
+    """Writes a backup under a temporary name, with mode 600. Use it as a context manager.
+
+    ``path`` does not change until :meth:`finish` is called. All methods raise :class:`BackupUnusable` if the file
+    cannot be written.
+    """
+
+    def __init__(self, path: Path, cluster: str) -> None:
+        self._path = path
+        self._digest = hashlib.sha256()
+        self._size = 0
+        self._is_sealed = False
+        with self._writing():
+            self._fd, name = tempfile.mkstemp(TEMPORARY_SUFFIX, f"{path.name}.", path.parent)
+        self._temporary = Path(name)
+        try:
+            self._write(_with_crc(_FILE_HEADER.pack(MAGIC, VERSION)))
+            self._record(_CLUSTER, msgspec.json.encode(_Cluster(cluster)))
+        except BaseException:
+            self.__exit__()
+            raise
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        os.close(self._fd)
+        self._temporary.unlink(missing_ok=True)
+
+    def add(self, part: Part, chunks: Iterable[bytes]) -> None:
+        """Append the snapshot of a group. If ``chunks`` raises an error, the group can be added again."""
+        size, digest = self._size, self._digest.copy()
+        try:
+            self._record(_PART, msgspec.json.encode(part))
+            for chunk in chunks:
+                self._record(_CHUNK, chunk)
+        except BaseException:
+            self._size, self._digest = size, digest
+            raise
+
+    def seal(self) -> Path:
+        """Complete and sync the file. Return its temporary path, at which it can be checked before :meth:`finish`."""
+        if not self._is_sealed:
+            self._record(_END, self._digest.digest())
+            with self._writing():
+                os.ftruncate(self._fd, self._size)
+                sync_whole(self._fd)
+            self._is_sealed = True
+        return self._temporary
+
+    def finish(self) -> None:
+        """Complete the file and give it its final name, atomically and durably."""
+        self.seal()
+        with self._writing():
+            self._temporary.replace(self._path)
+            directory = os.open(self._path.parent, os.O_RDONLY | os.O_DIRECTORY)
+            try:
+                sync_whole(directory)
+            finally:
+                os.close(directory)
+
+    def _record(self, kind: bytes, payload: bytes) -> None:
+        self._write(_with_crc(_RECORD_HEADER.pack(kind, len(payload), zlib.crc32(payload))) + payload)
+
+    def _write(self, data: bytes) -> None:
+        self._digest.update(data)
+        with self._writing():
+            while data:
+                written = os.pwrite(self._fd, data, self._size)
+                self._size, data = self._size + written, data[written:]
+
+    @contextlib.contextmanager
+    def _writing(self) -> Iterator[None]:
+        try:
+            yield
+        except OSError as error:
+            raise BackupUnusable(f"cannot write {self._path}: {error.strerror}") from None

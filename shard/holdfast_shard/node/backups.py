@@ -1,0 +1,110 @@
+"""A node's part of a backup: the leader of a group takes a new snapshot and serves its file in pieces."""
+
+from __future__ import annotations
+
+import asyncio
+import secrets
+from dataclasses import dataclass
+from typing import Final
+
+from holdfast.protocol.backup import (
+    PIECE_BYTES,
+    NodeResponse,
+    OpenSnapshot,
+    ReadSnapshot,
+    SnapshotPiece,
+    decode_node_request,
+)
+from holdfast.protocol.errors import BadMessage, HoldfastError, Overloaded, Unavailable
+from holdfast.protocol.frames import UNREADABLE, encode
+from holdfast.protocol.messages import refusal_of
+
+from ..raft.disk import DiskError
+from ..raft.snapshots import Snapshot
+from .engine_loop import EngineLoop
+from .requests import GroupRequest
+
+IDLE_S: Final = 30.0
+"""The time after the last read at which a snapshot is closed. An open file occupies the disk even if it is deleted."""
+OPEN_PER_GROUP_MAX: Final = 16
+_NO_BATCHES: Final = encode([])
+
+
+@dataclass(slots=True)
+class _Opened:
+    group: int
+    term: int
+    index: int
+    """The index of the first entry that the leader of ``term`` appended after the request had arrived. Once that entry
+    is applied, the state contains everything that any leader had confirmed before the request."""
+    expiry: asyncio.TimerHandle
+    snapshot: Snapshot | None = None
+
+
+class SnapshotServer:
+    """Handles the BACKUP messages of routers. The reads drive the work, so an abandoned backup costs nothing more."""
+
+    def __init__(self, node: int, engine: EngineLoop) -> None:
+        self._node = node
+        self._engine = engine
+        self._loop = asyncio.get_running_loop()
+        self._opened: dict[int, _Opened] = {}
+
+    def respond(self, body: bytes) -> bytes:
+        """Return the body of the response to a BACKUP message."""
+        try:
+            request = decode_node_request(body)
+            if isinstance(request, OpenSnapshot):
+                return encode(NodeResponse(handle=self._open(request.group)))
+            return encode(NodeResponse(piece=self._read(request)))
+        except UNREADABLE as error:
+            failure: HoldfastError = BadMessage(f"invalid backup request: {error}")
+        except DiskError as error:
+            failure = Unavailable(f"node {self._node} cannot provide a snapshot: {error}")
+        except HoldfastError as error:
+            failure = error
+        return encode(NodeResponse(refusal=refusal_of(failure)))
+
+    def close(self) -> None:
+        for opened in self._opened.values():
+            opened.expiry.cancel()
+        self._opened.clear()
+
+    def _open(self, group: int) -> int:
+        replica = self._engine.host.replicas.get(group)
+        if replica is None or not replica.proposes:
+            raise Unavailable(f"node {self._node} does not lead group {group}")
+        if sum(opened.group == group for opened in self._opened.values()) >= OPEN_PER_GROUP_MAX:
+            raise Overloaded(f"group {group} has {OPEN_PER_GROUP_MAX} backups in progress", int(IDLE_S * 1000))
+        handle = secrets.randbits(52)  # A handle from before a restart must not match a later snapshot.
+        self._opened[handle] = _Opened(group, replica.term, replica.last_index + 1, self._expiry(handle))
+        return handle
+
+    def _read(self, request: ReadSnapshot) -> SnapshotPiece:
+        opened = self._opened.get(request.handle)
+        if opened is None:
+            raise Unavailable(f"node {self._node} has closed the snapshot")
+        opened.expiry.cancel()
+        opened.expiry = self._expiry(request.handle)
+        snapshot = opened.snapshot = opened.snapshot or self._new_snapshot(opened)
+        if snapshot is None:
+            return SnapshotPiece(0, b"")
+        return SnapshotPiece(snapshot.size, snapshot.read(request.offset, PIECE_BYTES))
+
+    def _new_snapshot(self, opened: _Opened) -> Snapshot | None:
+        """Return a snapshot that is recent enough, or return None and start one as soon as that is possible."""
+        replica = self._engine.host.replicas[opened.group]
+        if replica.term != opened.term or not replica.ready:
+            raise Unavailable(f"node {self._node} no longer leads group {opened.group}")
+        compaction = replica.compaction
+        if compaction.snapshot is not None and compaction.snapshot.index >= opened.index:
+            return compaction.snapshot
+        if replica.last_index < opened.index:
+            self._engine.services[opened.group].write(GroupRequest(None, 0, _NO_BATCHES))
+        elif replica.applied_index >= opened.index and not compaction.is_writing and (job := compaction.begin()):
+            self._engine.host.jobs.append(job)
+        self._engine.wake()
+        return None
+
+    def _expiry(self, handle: int) -> asyncio.TimerHandle:
+        return self._loop.call_later(IDLE_S, self._opened.pop, handle)
