@@ -17,9 +17,10 @@ from holdfast.protocol.typed import cleaned, typed_integer
 from .admin import Named, Tenant, ask, collect
 from .exits import Exit
 from .output import Json, day, note, print_json, print_rows
+from .recover import recover
 
 tenant = typer.Typer(no_args_is_help=True, help="Manage tenants and their quotas.")
-key = typer.Typer(no_args_is_help=True, help="Create, list, rotate or revoke API keys.")
+key = typer.Typer(no_args_is_help=True, help="Create, list, rotate or revoke API keys, or recover the operator key.")
 
 Display = Annotated[str | None, typer.Option(help="Human-readable name of the tenant.")]
 PlanName = Annotated[str | None, typer.Option(help=f"Plan that sets the weight and quotas: {', '.join(PLANS)}.")]
@@ -195,6 +196,9 @@ def revoke(key_id: KeyId) -> int:
     """Revoke a key. Within a second, all routers reject it and close the connections that use it."""
     ask(lambda admin: admin.revoke_key(key_id))
     return Exit.OK
+
+
+key.command()(recover)
 
 
 def _quotas(given: list[str] | None) -> dict[str, int]:

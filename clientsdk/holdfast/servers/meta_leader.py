@@ -1,0 +1,186 @@
+"""Finds the leader of the meta group and sends it changes, for a command that connects to the nodes as a router."""
+
+from __future__ import annotations
+
+import asyncio
+import ssl
+from collections.abc import Sequence
+from contextlib import closing
+from typing import Final
+
+import msgspec
+
+from holdfast.protocol.addresses import is_loopback, split_address
+from holdfast.protocol.changes import Change, Changed
+from holdfast.protocol.errors import Forbidden, HoldfastError, Unauthenticated, Unavailable, WrongCluster
+from holdfast.protocol.frames import UNREADABLE, Kind, OperationBatch, Options, Stamped, decode_answer_list, encode
+from holdfast.protocol.levels import KNOWN
+from holdfast.protocol.limits import PROTOCOL_VERSION
+from holdfast.protocol.messages import (
+    GroupRequestBody,
+    Hello,
+    MetaRecord,
+    Msg,
+    Role,
+    decode_meta,
+    decode_refusal,
+    decode_roles,
+    decode_welcome,
+)
+from holdfast.protocol.stream import Connection
+from holdfast.protocol.tls import Certificates, LinkTls, node_name
+
+from .address_book import decode_addresses
+from .formation import FormationFile
+from .links import open_link
+
+META_GROUP: Final = 0
+ATTEMPT_S: Final = 3.0
+PAUSE_S: Final = 0.2
+_FAILURES: Final = (OSError, ValueError, HoldfastError, *UNREADABLE)
+
+
+class _Link:
+    """A connection to one node. It keeps the first message of each kind."""
+
+    def __init__(self) -> None:
+        self.bodies: dict[int, bytes] = {}
+        self._error: Exception | None = None
+        self._changed = asyncio.Event()
+        self.connection = Connection(self._on_message, self._on_closed)
+
+    def _on_message(self, connection: Connection, kind: int, group: int, request: int, body: bytes | None) -> None:
+        if kind == Msg.PING:
+            connection.send(Msg.PONG, 0, request, b"")
+        elif body is not None:
+            self.bodies.setdefault(kind, body)
+            self._changed.set()
+
+    def _on_closed(self, connection: Connection, error: Exception | None) -> None:
+        self._error = error or ConnectionResetError("the node closed the connection")
+        self._changed.set()
+
+    async def receive(self, kind: Msg) -> bytes:
+        while kind not in self.bodies:
+            if Msg.REFUSED in self.bodies:
+                raise decode_refusal(self.bodies[Msg.REFUSED]).error()
+            if self._error is not None:
+                raise self._error
+            self._changed.clear()
+            await self._changed.wait()
+        return self.bodies[kind]
+
+    def close(self) -> None:
+        self.connection.abort()
+
+
+class MetaLeader:
+    """The meta group's leader, whichever node that is. One of ``addresses`` must reach a node, which names the others.
+
+    The methods keep trying while the group has no leader, so the caller must set a deadline. They raise
+    :class:`Unavailable` if no node responds, and :class:`Unauthenticated` if the secret or a certificate is rejected.
+    Without ``tls``, the secret is sent to other machines only if ``plaintext`` is true.
+    """
+
+    def __init__(
+        self, formation: FormationFile, addresses: Sequence[str], tls: Certificates | None, *, plaintext: bool
+    ) -> None:
+        self._formation = formation
+        self._addresses = dict.fromkeys(addresses)
+        self._tls = tls
+        self._plaintext = plaintext
+        self._has_met_node = False
+        self._troubles: dict[str, Exception] = {}
+
+    @property
+    def troubles(self) -> str:
+        """The reason why each address did not lead to the leader in the latest attempt."""
+        return "; ".join(f"{address}: {str(error) or 'no response'}" for address, error in self._troubles.items())
+
+    async def record(self) -> MetaRecord:
+        """Return the leader's cluster record."""
+        with closing(await self._find()) as link:
+            return decode_meta(link.bodies[Msg.META])
+
+    async def apply(self, *changes: Change) -> list[Changed]:
+        """Apply the changes in one log entry, exactly once, and return their results."""
+        count = len(changes)
+        none, options = [0] * count, {at: Options(change=encode(change)) for at, change in enumerate(changes)}
+        batch = OperationBatch(0, 0, bytes([Kind.CHANGE]) * count, none, [""] * count, none, none, none, none, options)
+        body = encode(GroupRequestBody([], msgspec.Raw(encode([Stamped(0, b"\xff\xff" * count, batch)]))))
+        while True:
+            with closing(await self._find()) as link:
+                link.connection.send(Msg.OPS, META_GROUP, 1, body)
+                try:
+                    (answers,) = decode_answer_list(await asyncio.wait_for(link.receive(Msg.ANSWERS), ATTEMPT_S))
+                    return msgspec.convert([answers.details.get(at) for at in range(count)], list[Changed])
+                except _FAILURES as error:
+                    self._troubles = {link.connection.peer: error}
+            await asyncio.sleep(PAUSE_S)
+
+    async def _find(self) -> _Link:
+        while True:
+            links = await asyncio.gather(*map(self._try, list(self._addresses)))
+            leaders = [link for link in links if link is not None]
+            if leaders:
+                for link in leaders[1:]:
+                    link.close()
+                return leaders[0]
+            if not self._has_met_node:
+                denials = Unauthenticated | WrongCluster | ssl.SSLError
+                if any(isinstance(error, denials) for error in self._troubles.values()):
+                    raise Unauthenticated(f"no node accepted the formation file and certificate ({self.troubles})")
+                raise Unavailable(f"no node responded ({self.troubles})")
+            await asyncio.sleep(PAUSE_S)
+
+    async def _try(self, address: str) -> _Link | None:
+        """Return a connection to the node at this address if it is the leader. Otherwise, record the reason."""
+        try:
+            async with asyncio.timeout(ATTEMPT_S):
+                link = await self._connect(address)
+                try:
+                    await self._greet(link)
+                except BaseException:
+                    link.close()
+                    raise
+        except _FAILURES as error:
+            self._troubles[address] = error
+            return None
+        return link
+
+    async def _connect(self, address: str) -> _Link:
+        if self._tls is None:
+            if not self._plaintext and not is_loopback(split_address(address)[0]):
+                raise Forbidden("an address of another machine needs TLS or --plaintext")
+            return await _open(address, None)
+        # Any node may have this address, so accept the certificate of each in turn.
+        nodes = sorted(self._formation.nodes, key=lambda node: node.address != address)
+        errors = []
+        for node in nodes:
+            try:
+                return await _open(address, self._tls.toward(node_name(node.node, self._formation.cluster)))
+            except ssl.SSLCertVerificationError as error:
+                errors.append(error)
+        raise errors[0]
+
+    async def _greet(self, link: _Link) -> None:
+        """Sign in and learn the addresses of the other nodes. Raise :class:`Unavailable` unless the node leads."""
+        hello = Hello(PROTOCOL_VERSION, Role.ROUTER, self._formation.secret, self._formation.cluster, levels=KNOWN)
+        link.connection.send(Msg.HELLO, 0, 0, encode(hello))
+        welcome = decode_welcome(await link.receive(Msg.WELCOME))
+        roles = decode_roles(await link.receive(Msg.ROLES))
+        self._has_met_node = True
+        if welcome.members:
+            known = decode_addresses(welcome.members)
+            addresses = known.logged | {node: report.address for node, report in known.reported.items()}
+            self._addresses |= dict.fromkeys(addresses.values())
+        elif Msg.META in link.bodies:
+            self._addresses |= dict.fromkeys(node.address for node in decode_meta(link.bodies[Msg.META]).nodes)
+        if not any(role.group == META_GROUP and role.node == welcome.node and role.ready for role in roles):
+            raise Unavailable(f"node {welcome.node} is not the leader")
+
+
+async def _open(address: str, tls: LinkTls | None) -> _Link:
+    link = _Link()
+    await open_link(lambda: link.connection, address, tls)
+    return link
