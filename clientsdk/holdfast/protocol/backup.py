@@ -15,8 +15,8 @@ from .frames import decoder
 from .limits import TOKEN_MAX
 from .messages import Refusal
 
-PIECE_BYTES: Final = 256 << 10
-"""The largest piece of a snapshot. Lock operations share the connection to the node and wait behind each piece."""
+PIECE_BYTES: Final = 48 << 10
+"""The largest piece of a snapshot. It is below the 64 KiB of unsent data at which a node drops a router's events."""
 
 _Whole = Annotated[int, Meta(ge=0, le=TOKEN_MAX)]
 
