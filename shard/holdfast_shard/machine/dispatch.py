@@ -83,6 +83,8 @@ _OVERWRITING: Final = frozenset((_MARK, _WITHDRAW, _UNMARK, _FORCE))
 batch order."""
 _CHANGES: Final = frozenset((_MARK, _WITHDRAW, _PROCLAIM, _FINISH))
 """The operation kinds, other than ACQUIRE, whose request ids the group remembers."""
+_WHEN_OPEN: Final = frozenset((_ACQUIRE, _CLAIM, _MARK))
+"""The operation kinds that a restored group postpones while holders of the old cluster may still be at work."""
 _NUMBERED: Final = 1 << PROCESS_SHIFT
 """The lowest value in the token column of an ACQUIRE that includes a process number."""
 _QUOTA_FULL: Final = (int(Status.QUOTA_HELD), int(Status.QUOTA_WAITERS))
@@ -132,6 +134,7 @@ class Dispatcher:
             note_sender(client, caller)
         lock_table.caller = client.caller
         relays, applied = client.sender == EACH_CALLER, 0
+        is_closed = lock_table.closed_ms() > 0
         answered, watermark = client.answers, client.watermark
         ceiling = watermark + ANSWERS_PER_CLIENT_MAX
         kinds, all_options, level = batch.kinds, batch.options, lock_table.level
@@ -157,7 +160,9 @@ class Dispatcher:
                     if relays:
                         lock_table.caller = relayed_caller(lock_table, client, options)
                     name, lease, token, ttl, wait = names[at], leases[at], token_column[at], ttls[at], waits[at]
-                    if client.tenant.is_strained:
+                    if is_closed and kind in _WHEN_OPEN:
+                        answer = ASK_AGAIN
+                    elif client.tenant.is_strained:
                         answer = self._apply_strained(kind, client, seq, slot, name, lease, token, ttl, wait, options)
                     else:
                         answer = self._dispatch(kind, client, seq, slot, name, lease, token, ttl, wait, options)

@@ -37,7 +37,7 @@ from .expiry import Expiry
 from .inspection import Inspection, Place
 from .lock_table import LockTable
 from .quota_shares import Amounts, Usage
-from .records import Genesis
+from .records import NEVER_RESTORED, Genesis
 from .responses import PLAIN_OPTIONS, refused
 from .row_table import Observer
 from .rows import Answer, Client, Tenant
@@ -119,7 +119,7 @@ class LockMachine(BaseMachine):
 
     @property
     def is_timing(self) -> bool:
-        return self._lock_table.has_deadlines()
+        return self._lock_table.has_deadlines() or self._lock_table.closed_ms() > 0
 
     def work_of(self, number: int) -> int:
         """Return how many rows this replica has expired, freed, dequeued or examined for a tenant.
@@ -315,6 +315,8 @@ class LockMachine(BaseMachine):
         head: tuple[Any, ...] = (VERSION, *known, self.level, self.stamp, self._lock_table.served)
         if self.level >= DELEGATING:
             head = (*head, self._lock_table.lifted_ms)
+        if self._lock_table.restored != NEVER_RESTORED:
+            head = (*head, self._lock_table.restored)
         return iter(Export(self._lock_table, head))
 
     def restore(self, chunks: Iterable[bytes]) -> None:
@@ -341,7 +343,8 @@ class LockMachine(BaseMachine):
 
     def counts(self) -> dict[str, int]:
         lock_table = self._lock_table
-        return {
+        closed_ms = lock_table.closed_ms()
+        return ({"closed_ms": closed_ms} if closed_ms else {}) | {
             "held": sum(tenant.held for tenant in lock_table.tenants.values()),
             "waiters": sum(tenant.waiters for tenant in lock_table.tenants.values()),
             "sessions": sum(tenant.sessions for tenant in lock_table.tenants.values()),

@@ -23,6 +23,7 @@ from . import work
 from .account import FOUND_BUSY, LEASE_ENDED, TIMEOUT, WAIT_CANCELLED, WAIT_REFUSED, Account
 from .client_table import CLIENT_BUCKETS, ClientTable, SnapshotObserver, bucket_of
 from .lease_table import CANCELLED, EXPIRED, REFUSED, RELEASED, REMEMBERED_MAX, TIMED_OUT, LeaseTable
+from .records import NEVER_RESTORED, Restored
 from .row_table import Observer, Table
 from .rows import (
     CACHE,
@@ -66,6 +67,7 @@ class LockTable(LeaseTable):
         """The holds that were handed over to sessions, by the (tenant, client, seq) of the original acquire. This is
         the inverse of ``Session.origins``."""
         self.work = Work()
+        self.restored: Restored = NEVER_RESTORED
         self.caller = ""
         """The caller of the operation that is being applied."""
         # The next three collections are empty between entries. Their work is postponed to the end of the entry, because
@@ -83,6 +85,10 @@ class LockTable(LeaseTable):
         """Return the approximate time since ``levels.EPOCH_S``. Unlike the group clock, it includes the group's
         downtime."""
         return self.stamp * 1000 + self.clock - self.lifted_ms
+
+    def closed_ms(self) -> int:
+        """Return the time for which the group is still closed after a restore, or 0 if it is open."""
+        return 0 if self.restored is NEVER_RESTORED else max(self.restored.closed_until - self.clock, 0)
 
     def wake(self, lock: Lock) -> None:
         place = (lock.tenant.number, lock.slot, lock.name)

@@ -5,14 +5,16 @@ from __future__ import annotations
 from typing import Final
 
 from holdfast.protocol.frames import MarkKind, Status
+from holdfast.protocol.levels import is_lifted
 from holdfast.protocol.limits import DEPTH_MAX, MARK_TTL_MS_MAX, TOKEN_MAX
 from holdfast.protocol.names import prefixes_of
 
 from .lock_table import LockTable
 from .release import Release
 from .responses import ASK_AGAIN, BUSY, CHANGED, DONE, NOT_HELD, OK, invalid, refused, wrong_name
-from .rows import CACHE, OF_HELD, OFFER, Answer, Client, DelegatedHold, Hold, Lock, Mark
+from .rows import CACHE, OF_HELD, OFFER, Answer, Client, DelegatedHold, Hold, Lock, Mark, Tenant
 
+GATE: Final = int(MarkKind.GATE)
 WINDOW: Final = int(MarkKind.WINDOW)
 
 
@@ -23,10 +25,29 @@ class Marks:
 
     def mark(self, client: Client, slot: int, name: str, mark_kind: int, value: int, ttl: int) -> Answer:
         """Create a mark or raise its value. Respond with ``BUSY`` and the current value if ``value`` is too low."""
-        lock_table, tenant = self._lock_table, client.tenant
         wrong = wrong_name(name) or _wrong_mark(name, mark_kind, value, ttl)
         if wrong is not None:
             return wrong
+        restored = self._lock_table.restored
+        if mark_kind == GATE and value < restored.gate_floor and is_lifted(value):
+            lock = self._lock_table.find(client.tenant, slot, name)
+            gate = None if lock is None else lock.mark(GATE)
+            return (BUSY, max(restored.gate_floor, 0 if gate is None else gate.value), 0, None)
+        if mark_kind == WINDOW and restored.window_floor and value <= restored.window_floor:
+            return self._used_window(client.tenant, slot, name, ttl)
+        return self._raise(client.tenant, slot, name, mark_kind, value, ttl)
+
+    def _used_window(self, tenant: Tenant, slot: int, name: str, ttl: int) -> Answer:
+        """Respond as if the name had a window mark at the floor of a restore, and create that mark.
+
+        The mark must exist, because a job that is due marks window 0 to reserve the quota for its result.
+        """
+        floor = self._lock_table.restored.window_floor
+        answer = self._raise(tenant, slot, name, WINDOW, floor, ttl)
+        return (BUSY, floor, 0, None) if answer[0] == OK else answer
+
+    def _raise(self, tenant: Tenant, slot: int, name: str, mark_kind: int, value: int, ttl: int) -> Answer:
+        lock_table = self._lock_table
         if mark_kind == OFFER:
             # Store the latest token, because a current holder may not have seen the work that this offer announces.
             value = tenant.last_token

@@ -36,7 +36,7 @@ from holdfast.protocol.usage import TENANTS_PER_READ_MAX, WITH_KEYS, decode_full
 from .audit import ALL
 from .base import BaseMachine, ReadBudget, all_answered, whole
 from .key_use import KeyUse
-from .quota_shares import QuotaShares, decode_report, decode_share_rows
+from .quota_shares import QuotaShares, ShareRow, decode_report, decode_share_rows
 from .records import MetaHead
 from .snapshot import check_level, check_version
 from .tenancy import Tenancy
@@ -247,6 +247,12 @@ class MetaMachine(BaseMachine):
         self.level, self.stamp = head.level, head.stamp
         self._record, self.tenancy, self.quota_shares = record, tenancy, quota_shares
         self._key_use = key_use
+
+    def reform(self, record: MetaRecord, shares: Iterable[ShareRow]) -> None:
+        """Replace the cluster record, except for its tenants, and all quota shares. This bypasses the log: a restore
+        uses it to prepare the first snapshot of a new cluster."""
+        self._record = replace(record, tenants=())
+        self.quota_shares = QuotaShares.restored(*_shared_out(record, self.tenancy), shares)
 
     def rows_digest(self) -> bytes:
         digest = blake2b(encode(self._record), digest_size=16)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import Annotated
+from typing import Annotated, Final
 
 import msgspec
 
@@ -51,6 +51,23 @@ class Genesis:
     quota_shares: tuple[QuotaShare, ...] = ()
     level: int = NEWEST
     """The level at which the group's log starts."""
+
+
+class Restored(msgspec.Struct, array_like=True, frozen=True):
+    """What protects a restored group from all that the old cluster did after the backup (level 5 and later).
+
+    Only a restore sets these values (``docs/internals/locks.md``, Restored groups). A field that is 0 has no effect.
+    """
+
+    closed_until: int = 0
+    """The time on the group clock until which the group grants no lock and accepts no mark."""
+    gate_floor: int = 0
+    """A fencing token above those of the old cluster and below those of this one."""
+    window_floor: int = 0
+    """The Unix time in milliseconds of the last window start that counts as used."""
+
+
+NEVER_RESTORED: Final = Restored()
 
 
 class MetaHead(msgspec.Struct, array_like=True):

@@ -26,6 +26,7 @@ from .account import EndedHold
 from .base import LogPosition, NewerRelease
 from .client_table import bucket_of
 from .lock_table import LockTable
+from .records import NEVER_RESTORED, Restored
 from .request_ids import PastRequest
 from .rows import (
     CACHE,
@@ -75,6 +76,8 @@ class Head(Row):
     served: int = 0
     # From level 3 on:
     lifted_ms: int = 0
+    # From level 5 on, and only in a restored cluster:
+    restored: Restored = NEVER_RESTORED
 
 
 class TenantRow(Row):
@@ -556,6 +559,8 @@ def _waiter_row(waiter: Waiter, level: int) -> _Fields:
 def canonical(lock_table: LockTable) -> Iterator[bytes]:
     """Yield every encoded row, in an order that depends only on the state."""
     yield encode([lock_table.clock, _tenant_rows(lock_table), _unfreed_rows(lock_table)])
+    if lock_table.restored != NEVER_RESTORED:
+        yield encode(lock_table.restored)
     yield from map(encode, _deferred_rows(lock_table))
     for bucket in lock_table.clients:
         for _, client in sorted(bucket.items()):
@@ -703,6 +708,7 @@ class _Import:
     def _globals(self, row: GlobalsRow) -> None:
         lock_table = self._lock_table = LockTable(row.clock, row.head.level, row.head.stamp)
         lock_table.served, lock_table.lifted_ms = row.head.served, row.head.lifted_ms
+        lock_table.restored = row.head.restored
         for saved in row.tenants:
             tenant = lock_table.tenant(saved.quota_share.tenant)
             tenant.allot(saved.quota_share)
