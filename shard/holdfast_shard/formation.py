@@ -74,6 +74,9 @@ class Formation(FormationFile, frozen=True):
     """The level at which the log of every group starts. It is part of each group's initial state (genesis)."""
     requires: int = OLDEST
     """The level that every node and router must support. It is raised before any group moves to that level."""
+    restored_from: str = ""
+    """The id of the cluster from whose backup this one was restored. Its groups then start from the snapshots that the
+    restore wrote, and never from their genesis."""
 
     def check(self) -> None:
         super().check()
@@ -234,6 +237,12 @@ def _check_tenants(tenants: Sequence[Tenant]) -> None:
 
 def write_directory(formation: Formation, node: int, directory: Path, *, fresh: bool = False) -> None:
     """Create the data directory of one node. Raise :class:`FormationError` if the directory is not empty."""
+    with closing(create_directory(directory)) as disk:
+        fill_directory(disk, formation, node, fresh=fresh)
+
+
+def create_directory(directory: Path) -> RealDisk:
+    """Create and open an empty data directory. Raise :class:`FormationError` if it exists and is not empty."""
     try:
         new = [path for path in (directory, *directory.parents) if not path.exists()]
         directory.mkdir(mode=0o700, parents=True, exist_ok=True)
@@ -245,8 +254,7 @@ def write_directory(formation: Formation, node: int, directory: Path, *, fresh: 
         raise FormationError(f"cannot create {directory}: {error.strerror}") from None
     for path in new:
         _sync_names(path.parent)
-    with closing(RealDisk(directory)) as disk:
-        fill_directory(disk, formation, node, fresh=fresh)
+    return RealDisk(directory)
 
 
 def fill_directory(disk: Disk, formation: Formation, node: int, *, fresh: bool = False) -> None:
@@ -306,6 +314,14 @@ def require_journal(disk: Disk, formation: Formation, node: int, *, has_journal:
             f"{disk.place} replaces a lost disk, but its file {FRESH_FILE!r} is missing and it may not have "
             "caught up: replace this node again (docs/operations/recovery.md), do not start it"
         )
+    if formation.restored_from and not disk.exists(FRESH_FILE):
+        present = {name.rpartition("-")[0] for name in disk.names() if name.endswith(".snap")}
+        missing = [group for group in formation.members_of(node) if f"snapshot-{group}" not in present]
+        if missing:
+            raise FormationError(
+                f"{disk.place} has no snapshot of group {missing[0]}: copy all the files that 'holdfast restore' wrote "
+                "for this node or, if the node has run before, replace it (docs/operations/recovery.md)"
+            )
 
 
 def note_journal(disk: Disk) -> None:

@@ -146,3 +146,13 @@ def test_piped_output_omits_details_unless_they_are_requested(
     assert [line.split()[0] for line in capfd.readouterr().out.splitlines()] == ["router", "group", "1", "1"]
     run_program(["status", "--details"])
     assert "leader changes" in capfd.readouterr().out
+
+
+def test_closed_group_of_a_restored_cluster_is_a_warning(
+    monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
+) -> None:
+    given = cluster(9)
+    given.nodes[0].groups[0].closed_ms = 41_200
+    code, told = told_of(given, monkeypatch, capfd)
+    assert code == 0
+    assert "group 1 was restored, and grants nothing for another 42 s" in told

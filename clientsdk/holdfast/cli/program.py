@@ -23,6 +23,7 @@ from .deadlocks import deadlocks
 from .exits import Exit, Signalled, Stop, exit_of
 from .lock import lock
 from .output import note, prepare_output
+from .restore import restore
 from .separator import CommandRunner
 from .status import status
 from .up import up
@@ -75,6 +76,7 @@ program.add_typer(agent, name="agent", rich_help_panel=SERVERS)
 program.command(rich_help_panel=SERVERS)(certs)
 program.command(rich_help_panel=SERVERS)(upgrade)
 program.command(rich_help_panel=SERVERS)(backup)
+program.command(rich_help_panel=SERVERS)(restore)
 program.add_typer(tenants.tenant, name="tenant", rich_help_panel=ADMINISTRATION)
 program.add_typer(tenants.key, name="key", rich_help_panel=ADMINISTRATION)
 program.add_typer(admin.sessions, name="sessions", rich_help_panel=ADMINISTRATION)

@@ -46,6 +46,8 @@ class GroupStatus(msgspec.Struct):
     """The other members of the group that are not connected to this node."""
     members_diverged: list[int] = []
     """The nodes that have lost Raft log entries after acknowledging them to this leader."""
+    closed_ms: int = 0
+    """The time for which the group still grants nothing, because it was restored from a backup."""
 
 
 class NodeStatus(msgspec.Struct):

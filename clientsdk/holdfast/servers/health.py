@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import time
 from collections.abc import Iterator
 from typing import Final, Literal
@@ -24,7 +25,7 @@ ROUTER: Final = 0
 class Finding(msgspec.Struct, frozen=True):
     kind: Literal[
         "down", "leaderless", "differs", "lost", "stuck", "lags", "link", "disk", "clock", "loop", "certificate",
-        "router", "partial", "slow",
+        "router", "partial", "slow", "closed",
     ]  # fmt: skip
     text: str
     nodes: tuple[int, ...] = ()
@@ -82,6 +83,11 @@ def find_warnings(cluster: ClusterStatus) -> Iterator[Finding]:
         if node.clock_ahead_s and abs(node.clock_ahead_s) > CLOCK_WRONG_S:
             yield Finding("clock", f"{name} has a wrong clock: {node.clock_ahead_s:+.1f} s from most nodes", where)
         yield from _server_warnings(name, where, node)
+    replicas = replicas_of(cluster)
+    for group, node in sorted(cluster.leaders().items()):
+        if left_s := math.ceil(replicas[group, node].closed_ms / 1000):
+            text = f"group {group} was restored, and grants nothing for another {left_s} s while old leases expire"
+            yield Finding("closed", text, group=group)
     yield from _server_warnings("the router", (ROUTER,), cluster.router)
     if cluster.unlisted_routers:
         text = f"the nodes run an earlier release, so other routers are not shown ({cluster.unlisted_routers} running)"

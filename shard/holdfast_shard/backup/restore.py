@@ -1,0 +1,214 @@
+"""Restore a backup: form a new cluster whose groups start from filtered snapshots.
+
+``docs/internals/locks.md`` (Restored groups) explains why the new cluster is safe beside the old one's holders.
+"""
+
+from __future__ import annotations
+
+import shutil
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import ExitStack, closing, suppress
+from hashlib import blake2b
+from pathlib import Path
+from typing import Final
+
+from msgspec.structs import replace
+
+from holdfast.protocol.changes import AuditRecord
+from holdfast.protocol.frames import QuotaShare, encode
+from holdfast.protocol.levels import NEWEST, STAMP_MAX, TOKENS_PER_SECOND_BITS, stamp_of
+from holdfast.protocol.messages import SlotTable
+from holdfast.protocol.tenants import OPERATOR, Tenant
+from holdfast.servers.formation import FormationError
+
+from ..formation import FORMATION_FILE, create_directory, fill_directory, new_formation, unpack_slots, write_formation
+from ..machine import META_GROUP, Control, build_entry
+from ..machine.quota_shares import GENESIS_VERSION, NOTHING, ShareRow, even_split
+from ..machine.records import Restored
+from ..machine.snapshot import VERSION, Head
+from ..raft.disk import Disk, DiskError
+from ..raft.snapshots import SnapshotStore
+from .file import Backup
+from .filter import Survey, filtered
+from .summary import read_meta
+
+CLOCK_ALLOWANCE_S: Final = 60
+"""How far the clocks of the old cluster and its clients may be ahead of the clock of the machine that restores."""
+FIRST_INDEX: Final = 2
+FIRST_TERM: Final = 0
+"""The log position of the first snapshots. The index is above that of a genesis, so a replica that starts empty needs
+a snapshot. The term is below that of every leader."""
+
+
+class Restore:
+    """A new cluster that is made from a backup. The constructor reads the backup, but writes nothing.
+
+    ``now_ms`` is Unix time in milliseconds. The groups stay closed for ``closed_ms``. With ``rerun_windows``, a job can
+    run again in a window in which it ran after the backup.
+
+    Raises :class:`FormationError` if the nodes, the number of replicas or the time are invalid.
+    """
+
+    def __init__(
+        self,
+        backup: Backup,
+        addresses: Sequence[str],
+        *,
+        replicas: int,
+        closed_ms: int,
+        rerun_windows: bool,
+        now_ms: int,
+    ) -> None:
+        self._backup = backup
+        self._closed_ms = closed_ms
+        self._now_ms = now_ms
+        self._meta = read_meta(backup)
+        record = self._meta.record
+        groups = [each.group for each in record.groups if each.group != META_GROUP]
+        self.formation = replace(
+            new_formation(addresses, len(groups), replicas, now_ms).formation,
+            slots=record.table.groups,
+            tenants=tuple(tenant for tenant in record.tenants if tenant.number == OPERATOR),
+            restored_from=backup.cluster,
+        )
+        self._owners = unpack_slots(record.table.groups)
+        self._surveys = {group: Survey(self._old_chunks(group)) for group in groups}
+        self._stamp = self._first_stamp()
+        self._windows_used_ms = 0 if rerun_windows else (now_ms // 1000 + CLOCK_ALLOWANCE_S) * 1000
+        """The Unix time before which all windows count as used, or 0."""
+        shares = [row for each in record.tenants if each.number != OPERATOR for row in _split(each, self._surveys)]
+        self._reform_meta(shares)
+
+    @property
+    def token_floor(self) -> int:
+        """A fencing token above those of the old cluster and below those of the new one."""
+        return self._stamp << TOKENS_PER_SECOND_BITS
+
+    def _old_chunks(self, group: int) -> Iterator[bytes]:
+        return self._backup.chunks(group) if group in self._backup.parts else iter(())
+
+    def _first_stamp(self) -> int:
+        """Return a timestamp above those of all tokens and client numbers that the old cluster has issued."""
+        stamp = stamp_of(self._now_ms / 1000)
+        if not stamp:
+            raise FormationError(f"the clock of this machine is wrong (Unix time {self._now_ms // 1000}): correct it")
+        # The old counters may be ahead of the time. They have since advanced by at most one timestamp per second.
+        for group, part in self._backup.parts.items():
+            age_s = max(self._now_ms - part.taken_ms, 0) // 1000
+            stamp = max(stamp, (self._meta.stamp if group == META_GROUP else self._surveys[group].stamp) + age_s)
+        if stamp + CLOCK_ALLOWANCE_S > STAMP_MAX:
+            raise FormationError("new fencing tokens would exceed 2^53: check the clock of this machine")
+        return stamp + CLOCK_ALLOWANCE_S
+
+    def _reform_meta(self, shares: list[ShareRow]) -> None:
+        meta, formation, backup = self._meta, self.formation, self._backup
+        meta.apply(meta.applied_index + 1, meta.term, build_entry(meta.term, 0, [], Control(NEWEST, self._stamp)))
+        # Running SDKs ignore a slot table whose version is not higher than the one that they have.
+        table = SlotTable(max(self._now_ms, meta.record.table.version + 1), formation.slots)
+        meta.reform(replace(formation.meta(), version=meta.version + 1, table=table), shares)
+        taken_ms = min(part.taken_ms for part in backup.parts.values())
+        after: dict[str, str | int] = {"from": backup.cluster, "taken_ms": taken_ms, "closed_ms": self._closed_ms}
+        meta.tenancy.audit.append(
+            AuditRecord(0, self._now_ms, -1, "", "", "", "", "cluster.restore", OPERATOR, "cluster", {}, after)
+        )
+        meta.applied_index, meta.term, meta.base_ms = FIRST_INDEX, FIRST_TERM, meta.clock_ms
+        meta.digest, meta.digest_index = self._digest(META_GROUP), FIRST_INDEX
+
+    def _digest(self, group: int) -> bytes:
+        return blake2b(encode([self.formation.cluster, group]), digest_size=16).digest()
+
+    def chunks(self, group: int) -> Iterator[bytes]:
+        """Return the chunks of the first snapshot of a group."""
+        if group == META_GROUP:
+            return self._meta.export()
+        survey, clock = self._surveys[group], self._surveys[group].clock
+        head = Head(
+            VERSION, FIRST_INDEX, FIRST_TERM, clock, clock, self._digest(group), FIRST_INDEX,
+            bytes(owner == group for owner in self._owners), level=NEWEST, stamp=self._stamp, lifted_ms=clock,
+            restored=self._guards(survey),
+        )  # fmt: skip
+        return filtered(self._old_chunks(group), survey, head, self._shares_of(group))
+
+    def _guards(self, survey: Survey) -> Restored:
+        # If the old cluster was itself restored, the windows that it counted as used remain so.
+        window_floor = max(self._windows_used_ms - 1, survey.restored.window_floor)
+        return Restored(survey.clock + self._closed_ms, self.token_floor, window_floor)
+
+    def _shares_of(self, group: int) -> dict[int, QuotaShare]:
+        tenants = sorted(self._meta.tenancy.tenants.keys() - {OPERATOR})
+        return {tenant: self._meta.quota_shares.quota_share(tenant, group) for tenant in tenants}
+
+    def fill(self, disks: Mapping[int, Disk], on_group: Callable[[int], None] = lambda _: None) -> None:
+        """Write the files of every node into its empty data directory. ``on_group`` is called before each group."""
+        for record in self.formation.groups:
+            on_group(record.group)
+            stores = (SnapshotStore(disks[node], record.group) for node in record.members)
+            with ExitStack() as unfinished:
+                writers = [store.begin(FIRST_INDEX, FIRST_TERM) for store in stores]
+                for writer in writers:
+                    unfinished.callback(writer.abort)
+                for chunk in self.chunks(record.group):
+                    for writer in writers:
+                        writer.write(chunk)
+                for writer in writers:
+                    writer.finish()
+        # A node cannot start without these files, so it never starts from an interrupted restore.
+        for node, disk in disks.items():
+            fill_directory(disk, self.formation, node)
+
+    def write(self, out: Path, on_group: Callable[[int], None] = lambda _: None) -> Path:
+        """Create the data directories and the formation file in ``out``, and return the path of that file.
+
+        After an error or an interruption, the directories are removed, so that the restore can be repeated. Raises
+        :class:`FormationError`.
+        """
+        _check_empty(out, len(self.formation.nodes))
+        try:
+            self._write(out, on_group)
+        except DiskError as error:
+            raise FormationError(f"cannot write to {out}: {error}") from None
+        return out / FORMATION_FILE
+
+    def _write(self, out: Path, on_group: Callable[[int], None]) -> None:
+        with ExitStack() as failed:
+            with ExitStack() as opened:
+                disks: dict[int, Disk] = {}
+                for record in self.formation.nodes:
+                    directory = _directory(out, record.node)
+                    disks[record.node] = opened.enter_context(closing(create_directory(directory)))
+                    failed.callback(shutil.rmtree, directory, ignore_errors=True)
+                self.fill(disks, on_group)
+            write_formation(self.formation, out / FORMATION_FILE)
+            failed.pop_all()
+
+
+def check_target(addresses: Sequence[str], replicas: int, out: Path) -> None:
+    """Raise :class:`FormationError` if no cluster can be formed on these nodes, or if it would overwrite anything."""
+    new_formation(addresses, 1, replicas, 0)
+    _check_empty(out, len(addresses))
+
+
+def _check_empty(out: Path, nodes: int) -> None:
+    for path in (out / FORMATION_FILE, *(_directory(out, node) for node in range(1, nodes + 1))):
+        with suppress(OSError):  # Creating the directory reports this error.
+            if path.is_file() or any(path.iterdir()):
+                raise FormationError(f"{path} already exists: restore into a new or empty directory")
+
+
+def _directory(out: Path, node: int) -> Path:
+    return out / f"node-{node}"
+
+
+def _split(tenant: Tenant, surveys: Mapping[int, Survey]) -> Iterator[ShareRow]:
+    """Yield a tenant's first quota shares. Each covers its group's marks, and the rest of the quota is split evenly.
+
+    If the marks exceed the quota, no group gets a share until they fit, as after the quota has been lowered.
+    """
+    quotas, count = tenant.quotas, len(surveys)
+    spare = quotas.held - sum(survey.marks[tenant.number] for survey in surveys.values())
+    evenly = (even_split(total, count) for total in (max(spare, 0), quotas.waiters, quotas.sessions))
+    for (group, survey), held, waiters, sessions in zip(surveys.items(), *evenly, strict=True):
+        marks = survey.marks[tenant.number]
+        reserved = (marks + held, waiters, sessions)
+        target = reserved if spare >= 0 else (0, waiters, sessions)
+        yield ShareRow(tenant.number, group, GENESIS_VERSION, GENESIS_VERSION, target, reserved, (marks, 0, 0), NOTHING)

@@ -1,0 +1,305 @@
+"""The state with which a restored cluster starts, and the directories that a restore writes."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from contextlib import closing
+from pathlib import Path
+from typing import Any
+
+import pytest
+from msgspec.structs import replace
+
+from holdfast.protocol.frames import Kind, MarkKind, Options, QuotaShare, Status
+from holdfast.protocol.levels import NEWEST, OLDEST, TOKENS_PER_SECOND_BITS, stamp_of
+from holdfast.protocol.names import slot_of
+from holdfast_shard.backup.file import Backup, BackupWriter, Part
+from holdfast_shard.backup.restore import Restore
+from holdfast_shard.formation import (
+    FormationError,
+    load_directory,
+    new_formation,
+    open_directory,
+    require_journal,
+    unpack_slots,
+)
+from holdfast_shard.machine import META_GROUP, Control, LockMachine, MetaMachine, build_entry
+from holdfast_shard.raft.disk import DiskFull
+from tests.shard.machine.driver import PLENTY, Client, Cluster, Op, frame, section
+
+GATE, WINDOW, OFFER = MarkKind.GATE, MarkKind.WINDOW, MarkKind.OFFER
+TAKEN_MS = 1_850_000_000_000
+NOW_MS = TAKEN_MS + 600_000
+USED_MS = NOW_MS + 59_999
+"""The start of the last window that counts as used."""
+CLOSED_MS = 5000
+ADDRESSES = ("127.0.0.1:7001", "127.0.0.1:7002", "127.0.0.1:7003")
+
+
+class Machines:
+    """The state machines of a cluster, without nodes."""
+
+    def __init__(self, folder: Path, groups: int = 1, held: int = PLENTY, level: int = NEWEST) -> None:
+        formation = new_formation(ADDRESSES, groups, 3, 0).formation
+        tenants = tuple(replace(each, quotas=replace(each.quotas, held=held)) for each in formation.tenants)
+        self.formation = replace(formation, tenants=tenants, first_level=level)
+        self.meta = MetaMachine(self.formation.meta(), level)
+        self.groups = {group: Cluster(LockMachine(genesis)) for group, genesis in self.formation.geneses().items()}
+        self.folder = folder
+        self.stamp(stamp_of(TAKEN_MS / 1000))
+
+    @property
+    def first(self) -> Cluster:
+        return self.groups[1]
+
+    def stamp(self, stamp: int) -> None:
+        for group in self.groups.values():
+            group.append(build_entry(group.term, group.elapsed, [], Control(0, stamp)))
+
+    def names_in(self, group: int, count: int) -> list[str]:
+        owners = unpack_slots(self.formation.slots)
+        return [name for name in map("name/{}".format, range(99)) if owners[slot_of(1, name)] == group][:count]
+
+    def back_up(self, lost: Iterable[int] = ()) -> Path:
+        machines = {group: each.machine for group, each in self.groups.items()} | {META_GROUP: self.meta}
+        with BackupWriter(self.folder / "backup", self.formation.cluster) as writer:
+            for group in machines.keys() - set(lost):
+                writer.add(Part(group, TAKEN_MS), machines[group].export())
+            writer.finish()
+        return self.folder / "backup"
+
+    def restore(self, lost: Iterable[int] = (), *, opened: bool = True, **given: Any) -> Restore:
+        """Replace all machines with those of a restored cluster."""
+        with Backup(self.back_up(lost)) as backup:
+            made = restore_of(backup, **given)
+            self.formation = made.formation
+            self.meta.restore(made.chunks(META_GROUP))
+            for group, genesis in made.formation.geneses().items():
+                machine = LockMachine(genesis)
+                machine.restore(made.chunks(group))
+                self.groups[group] = Cluster(machine)
+                self.groups[group].pass_time(CLOSED_MS if opened else 0)
+        return made
+
+
+def restore_of(backup: Backup, now_ms: int = NOW_MS, *, rerun_windows: bool = False) -> Restore:
+    return Restore(backup, ADDRESSES, replicas=3, closed_ms=CLOSED_MS, rerun_windows=rerun_windows, now_ms=now_ms)
+
+
+def claim(client: Client, wait: int = 0) -> Any:
+    return client.op(Kind.CLAIM, "orders/", wait=wait, options=Options())
+
+
+def mark(client: Client, name: str, kind: int, value: int, ttl: int = 0) -> tuple[Status, int]:
+    answer = client.mark(name, kind, value, ttl)
+    return answer.status, answer.token
+
+
+@pytest.fixture
+def cluster(tmp_path: Path) -> Machines:
+    return Machines(tmp_path)
+
+
+def test_restore_drops_all_that_belongs_to_clients_and_keeps_history_and_totals(cluster: Machines) -> None:
+    old = cluster.first.client()
+    old.release("past", old.acquire("past", request=bytes(16)).token)
+    old.acquire("delayed", ttl=100, lock_delay_ms=60_000)
+    old.acquire("held", lease=old.open(bytes(16)))
+    old.mark("held", GATE, 7)
+    assert cluster.first.client().acquire("held", wait=9000).status == Status.QUEUED
+    assert claim(old, wait=9000).status == Status.QUEUED
+    cluster.first.pass_time(200)
+    totals, history = cluster.first.machine.totals_of(1), old.look(Kind.HISTORY, "past").detail
+    cluster.restore(opened=False)
+    machine = cluster.first.machine
+    assert machine.counts() == dict(closed_ms=CLOSED_MS, held=1, waiters=0, sessions=0, clients=0, slots=4096)  # noqa: C408
+    assert machine.totals_of(1) == totals
+    cluster.first.pass_time(CLOSED_MS)
+    new = cluster.first.client()
+    assert len(str(new.look(Kind.HISTORY, "past").detail)) >= len(str(history)) > 30
+    old.cluster = cluster.first
+    assert old.acquire("other").status == Status.UNREGISTERED
+    assert [new.acquire(name).status for name in ("held", "delayed")] == [Status.OK] * 2
+    assert new.acquire("past", request=bytes(16)).status == Status.OK
+
+
+def test_group_postpones_grants_and_marks_until_its_clock_has_counted_the_closed_time(cluster: Machines) -> None:
+    cluster.first.client().mark("orders/1", OFFER)
+    cluster.restore(opened=False)
+    group, client = cluster.first, cluster.first.client()
+
+    def statuses() -> set[Status]:
+        return {client.acquire("a").status, claim(client).status, client.mark("a", GATE, 1).status}
+
+    group.pass_time(CLOSED_MS - 1)
+    group.restart()
+    assert group.machine.is_timing
+    assert statuses() == {Status.MOVED}
+    group.pass_time(1)
+    assert statuses() == {Status.OK}
+
+
+def test_late_copy_of_a_postponed_acquire_has_no_effect(cluster: Machines) -> None:
+    cluster.restore(opened=False)
+    client, copy = cluster.first.client(), [Op(Kind.ACQUIRE, 1, "a")]
+    client.run(copy)
+    cluster.first.pass_time(CLOSED_MS)
+    assert client.run(copy)[0].status == Status.MOVED
+
+
+@pytest.mark.parametrize("ahead_s", [0, 86_400])
+def test_new_tokens_and_clients_are_above_those_issued_after_the_backup(cluster: Machines, ahead_s: int) -> None:
+    cluster.stamp(stamp_of(TAKEN_MS / 1000) + ahead_s)
+    old = cluster.first
+    made = cluster.restore()
+    old.append(build_entry(old.term, 0, [], Control(0, stamp_of(NOW_MS / 1000) + ahead_s + 59)))
+    last, first = old.client(), cluster.first.client()
+    assert last.number < first.number
+    assert last.acquire("a").token < made.token_floor < first.acquire("a").token
+    assert made.token_floor >> TOKENS_PER_SECOND_BITS == stamp_of(NOW_MS / 1000) + ahead_s + 60
+
+
+def test_gates_refuse_tokens_of_the_old_cluster_but_not_other_numbers(cluster: Machines) -> None:
+    old = cluster.first.client()
+    token = old.acquire("a").token
+    old.mark("known", GATE, token)
+    old.mark("counter", GATE, 7)
+    floor = cluster.restore().token_floor
+    cluster.first.restart()
+    new = cluster.first.client()
+    for gate in ("known", "unknown"):
+        assert mark(new, gate, GATE, token + 1) == (Status.BUSY, floor)
+        assert new.mark(gate, GATE, floor + 5).status == Status.OK
+        assert mark(new, gate, GATE, token + 1) == (Status.BUSY, floor + 5)
+    assert mark(new, "counter", GATE, 6) == (Status.BUSY, 7)
+    assert new.mark("counter", GATE, 8).status == Status.OK
+
+
+@pytest.mark.parametrize("asked", [0, TAKEN_MS + 1000, USED_MS])
+def test_window_floor_acts_as_a_mark_of_every_name(cluster: Machines, asked: int) -> None:
+    cluster.first.client().mark("known", WINDOW, TAKEN_MS)
+    cluster.restore()
+    new = cluster.first.client()
+    for job in ("known", "unknown"):
+        assert mark(new, job, WINDOW, asked) == (Status.BUSY, USED_MS)
+        assert [each.value for each in new.view(job).marks] == [USED_MS]
+        assert new.mark(job, WINDOW, USED_MS + 1).status == Status.OK
+        assert mark(new, job, WINDOW, asked) == (Status.BUSY, USED_MS + 1)
+    cluster.first.allow(held=2)
+    assert new.mark("third", WINDOW, asked).status == Status.QUOTA_HELD
+
+
+def test_rerun_windows_forgets_only_the_windows_since_the_backup(cluster: Machines) -> None:
+    cluster.first.client().mark("known", WINDOW, TAKEN_MS)
+    cluster.restore(rerun_windows=True)
+    new = cluster.first.client()
+    assert mark(new, "known", WINDOW, TAKEN_MS) == (Status.BUSY, TAKEN_MS)
+    assert new.mark("unknown", WINDOW, TAKEN_MS).status == Status.OK
+    cluster.restore()
+    cluster.restore(rerun_windows=True)
+    assert mark(cluster.first.client(), "known", WINDOW, TAKEN_MS + 1) == (Status.BUSY, USED_MS)
+
+
+def test_offers_keep_their_order_and_those_being_worked_on_follow(cluster: Machines) -> None:
+    old = cluster.first.client()
+    for number in (3, 1, 2):
+        old.mark(f"orders/{number}", OFFER)
+    assert claim(old).detail == "orders/3"
+    cluster.restore()
+    new = cluster.first.client()
+    new.mark("orders/0", OFFER)
+    claims = [claim(new) for _ in range(4)]
+    assert [each.detail for each in claims] == ["orders/1", "orders/2", "orders/3", "orders/0"]
+    assert new.op(Kind.WITHDRAW, "orders/1", token=claims[0].token).status == Status.OK
+
+
+def test_mark_keeps_the_time_that_it_had_left(cluster: Machines) -> None:
+    cluster.first.client().mark("a", GATE, 7, ttl=60_000)
+    cluster.first.pass_time(20_000)
+    cluster.restore()
+    cluster.first.pass_time(40_000 - CLOSED_MS - 1)
+    assert cluster.first.machine.counts()["held"] == 1
+    cluster.first.pass_time(1)
+    assert cluster.first.machine.counts()["held"] == 0
+
+
+@pytest.mark.parametrize(("held", "shares"), [(10, [9, 1]), (8, [8, 0]), (6, [0, 0])])
+def test_quota_is_split_anew_and_covers_the_marks(tmp_path: Path, held: int, shares: list[int]) -> None:
+    cluster = Machines(tmp_path, groups=2, held=held)
+    cluster.first.allow(held=8, version=50)
+    old = cluster.first.client()
+    for name in cluster.names_in(1, 8):
+        old.mark(name, GATE, 1)
+    cluster.restore()
+    assert [each.machine.share_of(1)[0] for each in cluster.groups.values()] == shares
+    for number, group in cluster.groups.items():
+        share = cluster.meta.quota_shares.quota_share(1, number)
+        assert (share.version, share.held) == (group.machine.take_usage(1).version, shares[number - 1])
+
+
+def test_rows_of_a_tenant_that_the_meta_group_lacks_are_dropped(cluster: Machines) -> None:
+    allot = Op(Kind.ALLOT, options=Options(quota_share=QuotaShare(2, 1, 9, 9, 9)))
+    cluster.first.entry(frame(0, section(0, 0, [allot])))
+    stranger = cluster.first.client(2)
+    stranger.release("secret", stranger.acquire("secret").token)
+    assert stranger.mark("secret", GATE, 1).status == Status.OK
+    cluster.restore()
+    assert cluster.first.machine.tenant_numbers() == [1]
+    assert b"secret" not in b"".join(cluster.first.machine.export())
+
+
+def test_group_that_the_backup_lacks_starts_empty_with_its_slots_and_floors(tmp_path: Path) -> None:
+    cluster = Machines(tmp_path, groups=2)
+    floor = cluster.restore(lost=[2]).token_floor
+    new, [name] = cluster.groups[2].client(), cluster.names_in(2, 1)
+    assert new.acquire(name).token == floor + 1
+    assert mark(new, name, GATE, floor - 1) == (Status.BUSY, floor)
+
+
+@pytest.mark.parametrize("level", range(OLDEST, NEWEST + 1))
+def test_new_cluster_has_the_old_tenants_a_newer_table_and_the_newest_level(tmp_path: Path, level: int) -> None:
+    cluster = Machines(tmp_path, level=level)
+    cluster.first.client().acquire("a")
+    old, secret = cluster.meta.record, cluster.formation.secret
+    cluster.restore()
+    new = cluster.meta.record
+    assert (new.tenants, new.table.groups, new.table.version) == (old.tenants, old.table.groups, NOW_MS)
+    assert old.cluster != new.cluster == cluster.formation.cluster
+    assert secret != cluster.formation.secret
+    assert cluster.meta.level == cluster.first.machine.level == cluster.formation.requires == NEWEST
+    record = cluster.meta.tenancy.audit.tail[-1].record
+    assert (record.action, record.after["from"]) == ("cluster.restore", old.cluster)
+    assert cluster.first.client().acquire("a").status == Status.OK
+    cluster.restore(now_ms=NOW_MS - 1000)
+    assert cluster.meta.record.table.version == NOW_MS + 1
+
+
+def test_restore_with_an_implausible_clock_is_refused(cluster: Machines) -> None:
+    with pytest.raises(FormationError, match="the clock of this machine is wrong"):
+        cluster.restore(now_ms=86_400_000)
+
+
+def test_directory_without_its_snapshots_is_refused(cluster: Machines, tmp_path: Path) -> None:
+    with Backup(cluster.back_up()) as backup:
+        restore_of(backup).write(tmp_path / "out")
+    with closing(open_directory(tmp_path / "out" / "node-2")) as disk:
+        formation, _ = load_directory(disk)
+        require_journal(disk, formation, 2, has_journal=False)
+        next((tmp_path / "out" / "node-2").glob("snapshot-1-*")).unlink()
+        with pytest.raises(FormationError, match="has no snapshot of group 1"):
+            require_journal(disk, formation, 2, has_journal=False)
+
+
+@pytest.mark.parametrize(("error", "raised"), [(DiskFull, FormationError), (KeyboardInterrupt, KeyboardInterrupt)])
+def test_failed_restore_leaves_nothing_and_can_be_repeated(
+    cluster: Machines, tmp_path: Path, error: type[BaseException], raised: type[BaseException]
+) -> None:
+    def fail(group: int) -> None:
+        if group == 1:
+            raise error
+
+    with Backup(cluster.back_up()) as backup:
+        with pytest.raises(raised):
+            restore_of(backup).write(tmp_path / "out", fail)
+        assert not list((tmp_path / "out").iterdir())
+        assert restore_of(backup).write(tmp_path / "out").is_file()
