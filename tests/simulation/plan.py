@@ -116,6 +116,8 @@ class Plan:
     upgrades: bool = True
     """Whether the operator raises an older cluster to the newest level during the run."""
     outage: Outage | None = None
+    restores: bool = False
+    """Whether the run ends with a backup, the loss of all servers and a restore (``restores.py``)."""
 
     @property
     def faults_end(self) -> float:
@@ -209,6 +211,10 @@ FAILURES = ("kill", "power", "cut")
 MOVES_FROM = 30
 """The first seed in which nodes may change their addresses."""
 MOVES_SHARE = 0.3
+
+RESTORES_FROM = 400
+"""The first seed that may end with a restore."""
+RESTORES_SHARE = 0.2
 
 RECIPES_FROM = 30
 """The first seed that may use recipes. The mutants of ordinary locks are searched for with lower seeds."""
@@ -316,6 +322,9 @@ def make_plan(seed: int) -> Plan:
     moves = random.Random(f"{seed}/moves")
     if seed >= MOVES_FROM and plan.nodes > 1 and plan.outage is None and moves.random() < MOVES_SHARE:
         plan = _with_moves(plan, moves, lasts)
+    if seed >= RESTORES_FROM and random.Random(f"{seed}/restores").random() < RESTORES_SHARE:
+        # The checks need quota for their marks, and no restore can know how wrong a clock became after the backup.
+        plan = replace(plan, restores=not plan.total and all(fault.what != "wall_clock" for fault in plan.faults))
     return plan
 
 

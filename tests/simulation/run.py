@@ -47,6 +47,7 @@ from tests.simulation.processes import (
     known_by_name,
 )
 from tests.simulation.recipes.workload import Recipes
+from tests.simulation.restores import Disaster, drawn_circumstances
 from tests.simulation.tunnels import TunnelMachine
 from tests.simulation.watch import NEIGHBOUR, Watch
 from tests.simulation.without_sdk import without_sdk
@@ -291,6 +292,9 @@ class Run:
                 world.violate(Violation("replicas agree", f"{SETTLED_S:g} s after the last operation: {why}"))
             world.run(world.now + 0.5)
         self.logs.compare_rows(self.nodes)
+        if self.plan.restores:
+            world.run(max(world.now, self.plan.faults_end + RECOVERED_S))
+            Disaster(world, self.nodes, self.routers, KEY, drawn_circumstances(world)).check()
         for failed in world.unretrieved():
             world.violate(Violation("nothing goes unhandled", failed))
         if world.violation is not None:

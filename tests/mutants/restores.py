@@ -1,0 +1,104 @@
+"""Seeded bugs of a restore, each without one of the guards that make a restored cluster safe."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from msgspec.structs import replace
+
+from holdfast.protocol.frames import Status
+from holdfast.protocol.levels import stamp_of
+from holdfast.protocol.messages import SlotTable
+from holdfast_shard.backup import filter as filtering
+from holdfast_shard.backup import restore
+from holdfast_shard.backup.restore import Restore
+from holdfast_shard.machine import dispatch
+from holdfast_shard.machine.marks import Marks
+from holdfast_shard.machine.records import Restored
+
+from .mutant import Apply, Mutant, Promise, Selection, patch
+
+_STATE = Selection(("tests/shard/backup/test_restore.py",))
+_guards, _marks_only, _split = Restore._guards, filtering._marks_only, restore._split
+
+
+def _simulated(test: str) -> Selection:
+    return Selection((f"tests/simulation/test_restores.py::{test}",))
+
+
+_SLOW_CLOCKS = _simulated("test_restore_with_slow_clocks_repeats_no_holder_token_or_job_and_loses_no_offer")
+_FAST_CLOCKS = _simulated("test_tokens_rise_although_the_old_cluster_had_clocks_that_were_ahead")
+_NEW_DISK = _simulated("test_restored_cluster_stays_closed_through_a_power_failure_and_a_replaced_disk")
+
+
+def _without(field: str) -> Apply:
+    def guards(self: Restore, survey: filtering.Survey) -> Restored:
+        return replace(_guards(self, survey), **{field: 0})
+
+    return patch(Restore, "_guards", guards)
+
+
+def _open_for(kind: int) -> Apply:
+    return patch(dispatch, "_WHEN_OPEN", dispatch._WHEN_OPEN - {kind})
+
+
+def _stamp_of_the_backup(self: Restore) -> int:
+    return max(survey.stamp for survey in self._surveys.values())
+
+
+def _stamp_of_the_clock(self: Restore) -> int:
+    return stamp_of(self._now_ms / 1000) + restore.CLOCK_ALLOWANCE_S
+
+
+def _floor_without_a_row(self: Marks, *_: object) -> Any:
+    return (int(Status.BUSY), self._lock_table.restored.window_floor, 0, None)
+
+
+def _keeps_all_tenants(rows: Any, tenants: Any, last_orders: Any) -> Any:
+    return _marks_only(rows, range(1 << 30), last_orders)
+
+
+def _ignores_marks(tenant: Any, surveys: Any) -> Any:
+    return _split(tenant, dict.fromkeys(surveys, filtering.Survey(())))
+
+
+def _mutant(name: str, breaks: Promise, apply: Apply, catcher: Selection) -> Mutant:
+    return Mutant(f"restore: {name}", breaks, apply, (catcher,))
+
+
+MUTANTS = (
+    _mutant("the cluster is open at once", Promise.ONE_HOLDER, _without("closed_until"), _SLOW_CLOCKS),
+    _mutant("a closed group grants claims", Promise.ONE_HOLDER, _open_for(dispatch._CLAIM), _STATE),
+    _mutant("a closed group accepts marks", Promise.GATE, _open_for(dispatch._MARK), _STATE),
+    _mutant(
+        "tokens continue from the backup",
+        Promise.TOKENS_RISE,
+        patch(Restore, "_first_stamp", _stamp_of_the_backup),
+        _SLOW_CLOCKS,
+    ),
+    _mutant(
+        "tokens depend on the clock alone",
+        Promise.TOKENS_RISE,
+        patch(Restore, "_first_stamp", _stamp_of_the_clock),
+        _FAST_CLOCKS,
+    ),
+    _mutant("all clocks are taken to agree", Promise.TOKENS_RISE, patch(restore, "CLOCK_ALLOWANCE_S", 0), _SLOW_CLOCKS),
+    _mutant("gates have no floor", Promise.GATE, _without("gate_floor"), _SLOW_CLOCKS),
+    _mutant("windows have no floor", Promise.WINDOW, _without("window_floor"), _SLOW_CLOCKS),
+    _mutant("the window floor is no row", Promise.COUNTED, patch(Marks, "_used_window", _floor_without_a_row), _STATE),
+    _mutant(
+        "offers that were being worked on stay unlisted",
+        Promise.WORK,
+        patch(filtering, "is_unlisted", lambda mark: False),
+        _SLOW_CLOCKS,
+    ),
+    _mutant(
+        "the slot table has the first version",
+        Promise.ANSWERED,
+        patch(restore, "SlotTable", lambda version, groups: SlotTable(1, groups)),
+        _STATE,
+    ),
+    _mutant("unknown tenants keep marks", Promise.APART, patch(filtering, "_marks_only", _keeps_all_tenants), _STATE),
+    _mutant("quota shares ignore the marks", Promise.COUNTED, patch(restore, "_split", _ignores_marks), _STATE),
+    _mutant("a new disk starts from the genesis", Promise.ALIKE, patch(restore, "FIRST_INDEX", 1), _NEW_DISK),
+)

@@ -1,0 +1,270 @@
+"""A backup, the loss of every server, and a restore, while the holders of the old cluster keep running.
+
+The old clients go on after the backup, so the new cluster knows nothing of their last locks, gates and jobs. A new
+client then tries to take all of those as early as it can.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Coroutine
+from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import Any, TypeVar
+from unittest import mock
+
+import holdfast
+from holdfast.fencing import TokenTooOld
+from holdfast.protocol.levels import COORDINATING
+from holdfast.servers.formation import FormationFile
+from holdfast_shard.backup.file import Backup, BackupWriter, Part
+from holdfast_shard.backup.restore import Restore
+from tests.simulation.disk import SimDisk
+from tests.simulation.faults import Nemesis
+from tests.simulation.logs import Logs
+from tests.simulation.loop import WALL_S
+from tests.simulation.plan import Fault
+from tests.simulation.processes import (
+    NODE_PORT,
+    SECTOR_BYTES,
+    ClientMachine,
+    NodeMachine,
+    RouterMachine,
+    forever_connect,
+)
+from tests.simulation.watch import Terms, Watch
+from tests.simulation.world import Violation, World
+
+T = TypeVar("T")
+
+TTL_S = 4.0
+DAY_S = 86_400
+PATIENCE_S = 40.0
+AGAIN_S = 0.1
+STARTS_BEFORE = 1000
+"""The number from which the new servers' processes are counted, so that they draw other random numbers."""
+TROUBLE = (holdfast.Unavailable, holdfast.OutcomeUnknown, holdfast.Throttled, holdfast.LockLost)
+OFFERS = ("restored/0", "restored/1", "restored/2")
+FAULTS = ("kill_leader", "pause_leader", "power_all", "kill_router")
+
+
+@dataclass(frozen=True, slots=True)
+class Circumstances:
+    restorer_ahead_s: float = 0.0
+    """The error of the clock of the machine that restores."""
+    nodes_ahead_s: float = 0.0
+    """The error of the new nodes' clocks."""
+    rerun_windows: bool = False
+    fault: str = ""
+    """The fault that hits the new cluster while it is closed."""
+    loses_disk: bool = False
+    """Whether a node of the new cluster is replaced before it has ever run."""
+
+
+def drawn_circumstances(world: World) -> Circumstances:
+    chance = world.stream("restore")
+    return Circumstances(
+        chance.choice((-55.0, 0.0, 55.0)),
+        chance.choice((-DAY_S, 0.0)),
+        chance.random() < 0.2,
+        chance.choice(("", *FAULTS)),
+        chance.random() < 0.3,
+    )
+
+
+class _Program:
+    """An application that retries each of its steps until the service responds."""
+
+    def __init__(self, watch: Watch, host: str, routers: list[RouterMachine], key: str) -> None:
+        self._watch = watch
+        self.machine = ClientMachine(watch.world, host, routers, key)
+        self.process = self.machine.boot()
+        self._claims: list[object] = []
+        watch.client_started(self.process)
+        self.client: holdfast.Client = self.do(forever_connect(self.machine, self.process))
+
+    def do(self, work: Coroutine[Any, Any, T]) -> T:
+        world, results = self._watch.world, []
+
+        async def main() -> None:
+            results.append(await work)
+
+        self.process.spawn(main(), work.__qualname__)
+        if not world.run(world.now + PATIENCE_S, lambda: bool(results)):
+            failed = next(world.unretrieved(), "it is still waiting")
+            raise Violation("everything is answered", f"{self.machine.host} in {work.__qualname__}: {failed}")
+        return results[0]
+
+    async def hold(self, name: str) -> holdfast.Lock:
+        async def attempt() -> holdfast.Lock:
+            lock = self.client.lock(name, ttl=TTL_S)
+            ask = self._watch.asks(self.process, lock, Terms(), self.machine.host)
+            await lock.acquire()
+            ask.granted()
+            return lock
+
+        return await _until_answered(attempt)
+
+    async def passes(self, gate: str, token: int) -> bool:
+        try:
+            await _until_answered(partial(self.client.gate, gate, token))
+        except TokenTooOld:
+            return False
+        return True
+
+    async def runs(self, job: str) -> bool:
+        """Return whether the daily job started. A job whose name ends in "retried" has ``retry``."""
+        started = []
+
+        async def attempt() -> None:
+            async with self.client.once(job, every=DAY_S, retry=job.endswith("retried"), ttl=TTL_S, wait=PATIENCE_S):
+                started.append(job)
+
+        try:
+            await _until_answered(attempt)
+        except holdfast.NotDue:
+            return bool(started)
+        return True
+
+    async def claim(self) -> str:
+        claim = await _until_answered(lambda: self.client.claim_any(prefix="restored/", ttl=TTL_S).acquire())
+        self._claims.append(claim)
+        return claim.name
+
+
+async def _until_answered(attempt: Callable[[], Awaitable[T]]) -> T:
+    while True:
+        try:
+            return await attempt()
+        except TROUBLE:
+            await asyncio.sleep(AGAIN_S)
+
+
+class Disaster:
+    def __init__(
+        self, world: World, nodes: list[NodeMachine], routers: list[RouterMachine], key: str, how: Circumstances
+    ) -> None:
+        self._world = world
+        self._nodes = nodes
+        self._routers = routers
+        self._key = key
+        self._how = how
+        assert nodes[0].node is not None
+        self._watch = Watch(world, nodes[0].node.formation)
+        """The clients' beliefs. No log is checked against them, because a restore does lose acknowledged grants."""
+        self._has_marks = all(machine.level >= COORDINATING for machine in self._newest().values())
+        self._held: dict[str, holdfast.Lock] = {}
+        self._passed: dict[str, int] = {}
+        self._ran: list[str] = []
+
+    def check(self) -> None:
+        world, program = self._world, partial(_Program, self._watch, routers=self._routers, key=self._key)
+        cut_off, connected, newcomer = program("cut-off"), program("connected"), program("newcomer")
+        for each in (cut_off, connected):
+            each.do(self._work(each, "early"))
+        if self._has_marks:
+            cut_off.do(_until_answered(partial(cut_off.client.offer, *OFFERS)))
+            cut_off.do(cut_off.claim())
+        with TemporaryDirectory() as folder:
+            self._back_up(Path(folder) / "backup")
+            for each in (cut_off, connected):
+                each.do(self._work(each, "late"))
+            for router in self._routers:
+                world.network.cut(cut_off.machine.host, router.host)
+                world.network.cut(router.host, cut_off.machine.host)
+            for machine in (*self._nodes, *self._routers):
+                machine.kill()
+            logs = self._restore(Path(folder) / "backup")
+        newcomer.do(self._take_over(newcomer))
+        world.network.calm()
+        for each in (cut_off, connected):
+            each.do(each.hold(f"restore: next of {each.machine.host}"))
+        if not world.run(world.now + PATIENCE_S, lambda: self._is_settled(logs)):
+            raise Violation("replicas agree", f"after the restore: {logs.settled(self._nodes)}")
+        logs.compare_rows(self._nodes)
+        world.count("state: restored")
+
+    async def _work(self, program: _Program, when: str) -> None:
+        name = f"restore: {when} of {program.machine.host}"
+        self._held[name] = await program.hold(name)
+        if self._has_marks:
+            self._passed[name] = self._held[name].token
+            assert await program.passes(name, self._passed[name])
+            for job in (f"{name}, job", f"{name}, retried"):
+                await program.runs(job)
+                self._ran.append(job)
+
+    def _newest(self) -> dict[int, Any]:
+        """Return the state machine of each group that has applied the most."""
+        replicas = (pair for each in self._nodes if each.node is not None for pair in each.node.engine.machines.items())
+        return dict(sorted(replicas, key=lambda pair: pair[1].applied_index))
+
+    def _now_ms(self, ahead_s: float = 0.0) -> int:
+        return int((WALL_S + self._world.now + ahead_s) * 1000)
+
+    def _back_up(self, path: Path) -> None:
+        # A machine writes one snapshot at a time.
+        def is_exporting(machine: Any) -> bool:
+            return hasattr(machine, "_lock_table") and machine._lock_table.snapshot_observer is not None
+
+        self._world.run(self._world.now + PATIENCE_S, lambda: not any(map(is_exporting, self._newest().values())))
+        with BackupWriter(path, "simulated") as writer:
+            for group, machine in sorted(self._newest().items(), reverse=True):
+                writer.add(Part(group, self._now_ms()), machine.export())
+            writer.finish()
+
+    def _restore(self, path: Path) -> Logs:
+        """Start new servers at the addresses of the old ones, and return the checker of their logs."""
+        world, how, chance = self._world, self._how, self._world.stream("restored cluster")
+        addresses = [f"{machine.host}:{NODE_PORT}" for machine in self._nodes]
+        disks = {each.number: SimDisk(seed=each.number, sector_bytes=SECTOR_BYTES) for each in self._nodes}
+        with Backup(path) as backup, mock.patch("secrets.token_hex", lambda size: chance.randbytes(size).hex()):
+            restore = Restore(
+                backup, addresses, replicas=min(len(addresses), 3), closed_ms=int(TTL_S * 1000),
+                rerun_windows=how.rerun_windows, now_ms=self._now_ms(how.restorer_ahead_s),
+            )  # fmt: skip
+            restore.fill(disks)
+        formation = restore.formation
+        logs = Logs(Watch(world, formation), 0)
+        self._nodes = [NodeMachine(world, number, formation, logs.watch_node) for number in disks]
+        for node in self._nodes:
+            node.disk = disks[node.number]
+            node.disk.crash(chance)
+            node.set_wall(how.nodes_ahead_s)
+        file = FormationFile(formation.cluster, formation.secret, formation.nodes, formation.groups)
+        routers = [RouterMachine(world, number, file) for number in range(1, len(self._routers) + 1)]
+        for machine in (*self._nodes, *routers):
+            machine.starts = STARTS_BEFORE
+            machine.start()
+        nemesis = Nemesis(world, self._nodes, routers, [])
+        if how.loses_disk and len(self._nodes) > 1:
+            nemesis._replace(self._nodes[0])
+        if how.fault:
+            at = world.now + chance.uniform(0.5, TTL_S - 1)
+            nemesis.schedule((Fault(at, how.fault, chance.randrange(6), chance.randrange(6), seconds=0.5),))
+        return logs
+
+    def _is_settled(self, logs: Logs) -> bool:
+        return all(each.running and each.node for each in self._nodes) and logs.settled(self._nodes) is None
+
+    async def _take_over(self, program: _Program) -> None:
+        violate = self._watch.violate
+        locks = await asyncio.gather(*map(program.hold, self._held))
+        if not self._has_marks:
+            return
+        for lock, (gate, token) in zip(locks, self._passed.items(), strict=True):
+            if await program.passes(gate, token - 1):
+                violate("a gate passes no old token", f"{gate} passed {token - 1} after {token} and a restore")
+            if not await program.passes(gate, lock.token):
+                violate("a gate refuses only old tokens", f"{gate} refused {lock.token} of the restored cluster")
+        for job in self._ran:
+            is_forgotten = self._how.rerun_windows and "late" in job
+            if await program.runs(job) != is_forgotten:
+                rule = "a job that is due runs" if is_forgotten else "a window starts once"
+                violate(rule, f"{job}, after a restore")
+        # A claim waits for ever if its offer was lost.
+        claimed: set[str] = set()
+        while claimed != set(OFFERS):
+            claimed.add(await program.claim())
