@@ -1,0 +1,75 @@
+"""Builds the state of a small cluster, as backups and as the data directories of its nodes."""
+
+from __future__ import annotations
+
+from contextlib import closing
+from pathlib import Path
+
+import msgspec
+
+from holdfast.protocol.levels import NEWEST
+from holdfast.protocol.names import slot_of
+from holdfast_shard.backup.file import BackupWriter, Part
+from holdfast_shard.formation import new_formation, write_directory
+from holdfast_shard.machine import LockMachine, MetaMachine
+from holdfast_shard.raft.disk import RealDisk
+from holdfast_shard.raft.journal import Journal
+from holdfast_shard.raft.log import NO_OP, REGULAR
+from holdfast_shard.raft.snapshots import SnapshotStore
+from tests.shard.machine.driver import Cluster
+
+TAKEN_MS = 1_790_000_000_000
+
+
+class Group(Cluster):
+    """A group whose log starts after the genesis at index 1, as in a node."""
+
+    def __init__(self, machine) -> None:
+        machine.applied_index = 1
+        super().__init__(machine)
+
+
+class History:
+    """A cluster of three nodes with two lock groups."""
+
+    def __init__(self, level: int = NEWEST) -> None:
+        formation = new_formation([f"127.0.0.1:{port}" for port in (7001, 7002, 7003)], 2, 3, TAKEN_MS).formation
+        self.formation = msgspec.structs.replace(formation, first_level=level, requires=level)
+        self.groups = {0: Group(MetaMachine(self.formation.meta(), level))}
+        self.groups |= {group: Group(LockMachine(genesis)) for group, genesis in self.formation.geneses().items()}
+
+    def names(self, group: int, count: int) -> list[str]:
+        """Return names of the default tenant that belong to a group."""
+        slots = set(self.formation.genesis(group).slots)
+        return [name for at in range(10 * count + 50) if slot_of(1, name := f"jobs/{at}") in slots][:count]
+
+    def back_up(self, path: Path, groups=(1, 2, 0)) -> Path:
+        with BackupWriter(path, self.formation.cluster) as writer:
+            for group in groups:
+                writer.add(Part(group, TAKEN_MS + group), self.groups[group].machine.export())
+            writer.finish()
+        return path
+
+    def store(self, path: Path, node: int, groups=(0, 1, 2)) -> Path:
+        """Write the directory of a node that has the present logs of these groups."""
+        write_directory(self.formation, node, path)
+        with closing(RealDisk(path)) as disk:
+            journal, _ = Journal.open(disk)
+            for group in groups:
+                for index, term, payload in self.groups[group].log:
+                    journal.append_entry(group, index, term, NO_OP if payload is None else REGULAR + payload)
+            journal.flush()
+            journal.sync()
+            journal.mark()
+            journal.flush()
+            journal.sync()
+            journal.close()
+        return path
+
+    def store_snapshot(self, path: Path, group: int) -> None:
+        machine = self.groups[group].machine
+        with closing(RealDisk(path)) as disk:
+            writer = SnapshotStore(disk, group).begin(machine.applied_index, machine.term)
+            for chunk in machine.export():
+                writer.write(chunk)
+            writer.finish()

@@ -1,0 +1,80 @@
+"""``holdfast backup`` with real servers."""
+
+from __future__ import annotations
+
+import json
+import os
+from pathlib import Path
+
+import pytest
+
+import holdfast.admin
+import holdfast.sync
+from holdfast.cluster import LocalCluster, Shape
+from holdfast.protocol.backup import OpenSnapshot, ReadSnapshot, decode_node_response
+from holdfast.protocol.frames import encode
+from holdfast.protocol.messages import Msg
+from tests.shard.node.processes import Caller, until_leads
+
+from . import running
+
+pytestmark = pytest.mark.long
+
+
+def back_up(path: Path, *options: str, **settings: str) -> dict[str, object]:
+    done = running.holdfast("backup", str(path), "--json", *options, environment={**os.environ, **settings})
+    assert done.returncode == 0, done.stderr
+    return json.loads(done.stdout)
+
+
+def test_backup_has_every_confirmed_mark_online_after_failover_and_from_one_directory(tmp_path: Path) -> None:
+    with LocalCluster(tmp_path / "data", shape=Shape(3, 2, 3)) as cluster:
+        with holdfast.sync.connect(cluster.url, cluster.api_key) as client:
+            for at in range(300):
+                client.gate(f"{at}-{'x' * 490}", 5)
+            found = back_up(tmp_path / "file", **cluster.environment)
+            assert (found["marks"], found["groups"], found["tenants"], found["slots_missing"]) == (300, 2, 1, 0)
+            client.gate("later", 5)
+        cluster.kill(1)
+        assert back_up(tmp_path / "file", **cluster.environment)["marks"] == 301
+        audit = running.holdfast("audit", "--json", environment={**os.environ, **cluster.environment})
+        assert [record["action"] for record in json.loads(audit.stdout)].count("cluster.backup") == 4
+        for node in (2, 3):
+            cluster.kill(node)
+    assert running.formation(cluster)["secret"].encode() not in (tmp_path / "file").read_bytes()
+    assert back_up(tmp_path / "offline", "--data", str(tmp_path / "data" / "node-2"))["marks"] == 301
+
+
+async def test_only_operator_key_with_role_admin_takes_backup(service: LocalCluster, tmp_path: Path) -> None:
+    async with holdfast.admin.connect(service.url, service.operator_key) as admin:
+        reader = await admin.create_key(role="read")
+        for key in (service.api_key, reader.api_key):
+            settings = {**os.environ, **service.environment, "HOLDFAST_OPERATOR_KEY": key}
+            assert running.holdfast("backup", str(tmp_path / "file"), environment=settings).returncode == 77
+        await admin.revoke_key(reader.key.id)
+    assert os.listdir(tmp_path) == []
+
+
+async def test_leader_without_majority_serves_no_snapshot(tmp_path: Path) -> None:
+    with LocalCluster(tmp_path / "data", shape=Shape(3, 1, 3)) as cluster:
+        formation = running.formation(cluster)
+        back_up(tmp_path / "file", **cluster.environment)  # The leader now has a snapshot, which it must not reuse.
+        leader = await until_leads(formation, [address for _, address, _ in formation["nodes"]])
+
+        async def request(body):
+            leader.connection.send(Msg.BACKUP, 0, 1, encode(body))
+            while (message := await leader.next())[0] != Msg.BACKUP:
+                pass
+            return decode_node_response(message[3])
+
+        try:
+            node = (await leader.ask(Msg.STATUS, 0, b""))["node"]
+            for other in {1, 2, 3} - {node}:
+                cluster.kill(other)
+            response = opened = await request(OpenSnapshot(1))
+            while response.refusal is None:
+                assert response.piece is None or response.piece.size == 0
+                response = await request(ReadSnapshot(node, opened.handle, 0))
+            assert "lead" in response.refusal.message
+        finally:
+            await Caller.close_all()
