@@ -37,7 +37,7 @@ def as_operator(cluster, key, *arguments):
     return json.loads(done.stdout)
 
 
-def altered(cluster, directory, **fields):
+def altered(cluster, directory, /, **fields):
     path = directory / "altered.json"
     path.write_text(json.dumps(formation(cluster) | fields))
     return path
