@@ -34,6 +34,10 @@ class Costs:
         self._units_max: Counter[int] = Counter()
         """The peak usage of each tenant, because tables do not shrink when rows are deleted."""
 
+    def inherit(self, earlier: Costs) -> None:
+        """Allow for the history that a restored group has kept of the operations in ``earlier``."""
+        self._operations += earlier._operations
+
     def check(self, machine: LockMachine, index: int, operations: list[Operation], before: dict[int, int]) -> None:
         """Check the costs of an entry. ``before`` is the result of :func:`work_by_tenant` before the entry."""
         counts = Counter(each.tenant for each in operations)

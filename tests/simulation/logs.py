@@ -124,6 +124,11 @@ class Logs:
         self._refused: dict[bytes, str] = {}
         """The batches that must never take effect."""
 
+    def inherit(self, earlier: Logs) -> None:
+        """Prepare for a cluster that was restored from the one that ``earlier`` has checked."""
+        for group, costs in self._costs.items():
+            costs.inherit(earlier._costs[group])
+
     # What nodes and routers do.
 
     def watch_node(self, machine: NodeMachine) -> None:

@@ -144,9 +144,10 @@ async def _until_answered(attempt: Callable[[], Awaitable[T]]) -> T:
 
 class Disaster:
     def __init__(
-        self, world: World, nodes: list[NodeMachine], routers: list[RouterMachine], key: str, how: Circumstances
+        self, logs: Logs, nodes: list[NodeMachine], routers: list[RouterMachine], key: str, how: Circumstances
     ) -> None:
-        self._world = world
+        world = self._world = nodes[0].world
+        self._old_logs = logs
         self._nodes = nodes
         self._routers = routers
         self._key = key
@@ -228,6 +229,7 @@ class Disaster:
             restore.fill(disks)
         formation = restore.formation
         logs = Logs(Watch(world, formation), 0)
+        logs.inherit(self._old_logs)
         self._nodes = [NodeMachine(world, number, formation, logs.watch_node) for number in disks]
         for node in self._nodes:
             node.disk = disks[node.number]

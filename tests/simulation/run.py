@@ -294,7 +294,7 @@ class Run:
         self.logs.compare_rows(self.nodes)
         if self.plan.restores:
             world.run(max(world.now, self.plan.faults_end + RECOVERED_S))
-            Disaster(world, self.nodes, self.routers, KEY, drawn_circumstances(world)).check()
+            Disaster(self.logs, self.nodes, self.routers, KEY, drawn_circumstances(world)).check()
         for failed in world.unretrieved():
             world.violate(Violation("nothing goes unhandled", failed))
         if world.violation is not None:

@@ -19,7 +19,7 @@ def _check(how: Circumstances, *, level: int = NEWEST, old_nodes_ahead_s: float 
             for machine in (*run.nodes, *run.routers):
                 machine.start()
             run.world.run(2.0)
-            Disaster(run.world, run.nodes, run.routers, KEY, how).check()
+            Disaster(run.logs, run.nodes, run.routers, KEY, how).check()
     finally:
         run.world.dispose()
 
