@@ -18,17 +18,9 @@ from holdfast_shard.machine.records import Restored
 
 from .mutant import Apply, Mutant, Promise, Selection, patch
 
+_SIMULATED = Selection(("tests/simulation/test_restores.py",))
 _STATE = Selection(("tests/shard/backup/test_restore.py",))
 _guards, _marks_only, _split = Restore._guards, filtering._marks_only, restore._split
-
-
-def _simulated(test: str) -> Selection:
-    return Selection((f"tests/simulation/test_restores.py::{test}",))
-
-
-_SLOW_CLOCKS = _simulated("test_restore_with_slow_clocks_repeats_no_holder_token_or_job_and_loses_no_offer")
-_FAST_CLOCKS = _simulated("test_tokens_rise_although_the_old_cluster_had_clocks_that_were_ahead")
-_NEW_DISK = _simulated("test_restored_cluster_stays_closed_through_a_power_failure_and_a_replaced_disk")
 
 
 def _without(field: str) -> Apply:
@@ -67,30 +59,30 @@ def _mutant(name: str, breaks: Promise, apply: Apply, catcher: Selection) -> Mut
 
 
 MUTANTS = (
-    _mutant("the cluster is open at once", Promise.ONE_HOLDER, _without("closed_until"), _SLOW_CLOCKS),
+    _mutant("the cluster is open at once", Promise.ONE_HOLDER, _without("closed_until"), _SIMULATED),
     _mutant("a closed group grants claims", Promise.ONE_HOLDER, _open_for(dispatch._CLAIM), _STATE),
     _mutant("a closed group accepts marks", Promise.GATE, _open_for(dispatch._MARK), _STATE),
     _mutant(
         "tokens continue from the backup",
         Promise.TOKENS_RISE,
         patch(Restore, "_first_stamp", _stamp_of_the_backup),
-        _SLOW_CLOCKS,
+        _SIMULATED,
     ),
     _mutant(
         "tokens depend on the clock alone",
         Promise.TOKENS_RISE,
         patch(Restore, "_first_stamp", _stamp_of_the_clock),
-        _FAST_CLOCKS,
+        _STATE,
     ),
-    _mutant("all clocks are taken to agree", Promise.TOKENS_RISE, patch(restore, "CLOCK_ALLOWANCE_S", 0), _SLOW_CLOCKS),
-    _mutant("gates have no floor", Promise.GATE, _without("gate_floor"), _SLOW_CLOCKS),
-    _mutant("windows have no floor", Promise.WINDOW, _without("window_floor"), _SLOW_CLOCKS),
+    _mutant("all clocks are taken to agree", Promise.TOKENS_RISE, patch(restore, "CLOCK_ALLOWANCE_S", 0), _SIMULATED),
+    _mutant("gates have no floor", Promise.GATE, _without("gate_floor"), _SIMULATED),
+    _mutant("windows have no floor", Promise.WINDOW, _without("window_floor"), _SIMULATED),
     _mutant("the window floor is no row", Promise.COUNTED, patch(Marks, "_used_window", _floor_without_a_row), _STATE),
     _mutant(
         "offers that were being worked on stay unlisted",
         Promise.WORK,
         patch(filtering, "is_unlisted", lambda mark: False),
-        _SLOW_CLOCKS,
+        _SIMULATED,
     ),
     _mutant(
         "the slot table has the first version",
@@ -100,5 +92,5 @@ MUTANTS = (
     ),
     _mutant("unknown tenants keep marks", Promise.APART, patch(filtering, "_marks_only", _keeps_all_tenants), _STATE),
     _mutant("quota shares ignore the marks", Promise.COUNTED, patch(restore, "_split", _ignores_marks), _STATE),
-    _mutant("a new disk starts from the genesis", Promise.ALIKE, patch(restore, "FIRST_INDEX", 1), _NEW_DISK),
+    _mutant("a new disk starts from the genesis", Promise.ALIKE, patch(restore, "FIRST_INDEX", 1), _SIMULATED),
 )

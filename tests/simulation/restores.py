@@ -237,12 +237,12 @@ class Disaster:
             node.set_wall(how.nodes_ahead_s)
         file = FormationFile(formation.cluster, formation.secret, formation.nodes, formation.groups)
         routers = [RouterMachine(world, number, file) for number in range(1, len(self._routers) + 1)]
-        for machine in (*self._nodes, *routers):
-            machine.starts = STARTS_BEFORE
-            machine.start()
         nemesis = Nemesis(world, self._nodes, routers, [])
         if how.loses_disk and len(self._nodes) > 1:
             nemesis._replace(self._nodes[0])
+        for machine in (*self._nodes, *routers):
+            machine.starts = STARTS_BEFORE
+            machine.start()
         if how.fault:
             at = world.now + chance.uniform(0.5, TTL_S - 1)
             nemesis.schedule((Fault(at, how.fault, chance.randrange(6), chance.randrange(6), seconds=0.5),))

@@ -25,15 +25,17 @@ def _check(how: Circumstances, *, level: int = NEWEST, old_nodes_ahead_s: float 
 
 
 def test_restore_with_slow_clocks_repeats_no_holder_token_or_job_and_loses_no_offer() -> None:
-    _check(Circumstances(restorer_ahead_s=-55, nodes_ahead_s=-DAY_S))
+    _check(Circumstances(restorer_ahead_s=-55, nodes_ahead_s=-DAY_S, loses_disk=True))
 
 
+@pytest.mark.long
 def test_tokens_rise_although_the_old_cluster_had_clocks_that_were_ahead() -> None:
     _check(Circumstances(), old_nodes_ahead_s=DAY_S)
 
 
-def test_restored_cluster_stays_closed_through_a_power_failure_and_a_replaced_disk() -> None:
-    _check(Circumstances(fault="power_all", loses_disk=True))
+@pytest.mark.long
+def test_restored_cluster_stays_closed_through_a_power_failure() -> None:
+    _check(Circumstances(fault="power_all"))
 
 
 @pytest.mark.long

@@ -84,8 +84,8 @@ def find_warnings(cluster: ClusterStatus) -> Iterator[Finding]:
             yield Finding("clock", f"{name} has a wrong clock: {node.clock_ahead_s:+.1f} s from most nodes", where)
         yield from _server_warnings(name, where, node)
     replicas = replicas_of(cluster)
-    for group, node in sorted(cluster.leaders().items()):
-        if left_s := math.ceil(replicas[group, node].closed_ms / 1000):
+    for group, leader in sorted(cluster.leaders().items()):
+        if left_s := math.ceil(replicas[group, leader].closed_ms / 1000):
             text = f"group {group} was restored, and grants nothing for another {left_s} s while old leases expire"
             yield Finding("closed", text, group=group)
     yield from _server_warnings("the router", (ROUTER,), cluster.router)
