@@ -2,6 +2,7 @@
 # Creates the cluster's data, certificates and API keys. Run it after "kubectl apply -k".
 #   form.sh DIR [NAMESPACE]
 # If it fails or is interrupted, run it again with the same DIR. It waits up to WAIT_SECONDS (600) for each pod.
+# If DIR/cluster comes from "holdfast restore", the nodes get that data (infra/README.md).
 # Keep DIR in a safe place, because certify.sh needs the CA key in it. This script requires kubectl and holdfast.
 set -eu
 directory=${1:?usage: form.sh DIR [NAMESPACE]} namespace=${2:-holdfast}
@@ -54,11 +55,12 @@ deliver() {
         : >"$begun"
         sync
     fi
-    sum=$(cat "$data/formation.json" "$data/identity" | cksum)
-    tar cf - -C "$data" formation.json identity | kubectl -n "$namespace" exec -i "$pod" -c data -- sh -c "
+    files=$(cd "$data" && echo *) # A restored directory also has snapshots.
+    sum=$(cd "$data" && cat -- * | cksum)
+    (cd "$data" && tar cf - -- *) | kubectl -n "$namespace" exec -i "$pod" -c data -- sh -c "
         if [ -d /data/node ]; then exit 0; fi
         if [ ! -d /data/new ]; then echo 'the volume was lost: see docs/operations/recovery.md' >&2; exit 1; fi
-        tar xf - -C /data/new && [ \"\$(cat /data/new/formation.json /data/new/identity | cksum)\" = '$sum' ] &&
+        tar xf - -C /data/new && [ \"\$(cd /data/new && cat $files | cksum)\" = '$sum' ] &&
             sync && mv /data/new /data/node" ||
         fail "cannot copy the data to $pod: run this script again"
 }

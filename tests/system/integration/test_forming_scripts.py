@@ -11,9 +11,11 @@ import yaml
 
 from tests.support import kubectl
 
+from .examples import blocks
 from .running import HOLDFAST
 
 INFRA = Path(__file__).parents[3] / "infra"
+SAMPLE = Path(__file__).parents[2] / "shard" / "backup" / "version-1.backup"
 PODS = [f"holdfast-node-{number}" for number in range(3)]
 
 
@@ -93,6 +95,21 @@ def test_kubernetes_form_leaves_an_existing_cluster_unchanged(root):
     assert (root / "holdfast-authority" / "authority.pem").read_text() == authority
     assert (root / "holdfast-keys" / "operator_key").read_text() == "replaced"
     assert_formed(root)
+
+
+@pytest.mark.long
+def test_kubernetes_form_delivers_a_restored_cluster_with_its_snapshots_and_the_old_authority(root):
+    assert form(root, "holdfast-cluster").returncode == 0
+    authority = (root / "holdfast-authority" / "authority.pem").read_text()
+    for made in set(root.glob("holdfast-*")) - {root / "holdfast-cluster"}:
+        shutil.rmtree(made)
+    shutil.copy(SAMPLE, root / "cluster.backup")
+    (root / "infra").symlink_to(INFRA)
+    (script,) = [each for each in blocks((INFRA / "README.md").read_text(), "sh") if "holdfast restore" in each]
+    done = run(root, "sh", "-ec", f"cd {root}\n" + script.replace("--out", "--yes --out"))
+    assert done.returncode == 0, done.stderr
+    assert all(list((root / pod / "node").glob("snapshot-*")) for pod in PODS)
+    assert (root / "holdfast-authority" / "authority.pem").read_text() == authority
 
 
 @pytest.mark.long
