@@ -10,6 +10,7 @@ import pytest
 
 import holdfast.admin
 import holdfast.sync
+from holdfast.cli.program import run_program
 from holdfast.cluster import LocalCluster, Shape
 from holdfast.protocol.backup import OpenSnapshot, ReadSnapshot, decode_node_response
 from holdfast.protocol.frames import encode
@@ -18,8 +19,6 @@ from tests.shard.node.processes import Caller, until_leads
 
 from . import running
 
-pytestmark = pytest.mark.long
-
 
 def back_up(path: Path, *options: str, **settings: str) -> dict[str, object]:
     done = running.holdfast("backup", str(path), "--json", *options, environment={**os.environ, **settings})
@@ -27,6 +26,20 @@ def back_up(path: Path, *options: str, **settings: str) -> dict[str, object]:
     return json.loads(done.stdout)
 
 
+def test_each_backup_has_mark_that_was_confirmed_just_before(
+    service: LocalCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("holdfast.cli.program.prepare_output", lambda: None)
+    for variable, value in service.environment.items():
+        monkeypatch.setenv(variable, value)
+    with holdfast.sync.connect(service.url, service.api_key) as client:
+        for name in ("before-first-backup", "before-second-backup"):
+            client.gate(name, 5, keep=60)
+            assert run_program(["backup", str(tmp_path / "file")]) == 0
+            assert name.encode() in (tmp_path / "file").read_bytes()
+
+
+@pytest.mark.long
 def test_backup_has_every_confirmed_mark_online_after_failover_and_from_one_directory(tmp_path: Path) -> None:
     with LocalCluster(tmp_path / "data", shape=Shape(3, 2, 3)) as cluster:
         with holdfast.sync.connect(cluster.url, cluster.api_key) as client:
@@ -45,6 +58,7 @@ def test_backup_has_every_confirmed_mark_online_after_failover_and_from_one_dire
     assert back_up(tmp_path / "offline", "--data", str(tmp_path / "data" / "node-2"))["marks"] == 301
 
 
+@pytest.mark.long
 async def test_only_operator_key_with_role_admin_takes_backup(service: LocalCluster, tmp_path: Path) -> None:
     async with holdfast.admin.connect(service.url, service.operator_key) as admin:
         reader = await admin.create_key(role="read")
@@ -55,6 +69,7 @@ async def test_only_operator_key_with_role_admin_takes_backup(service: LocalClus
     assert os.listdir(tmp_path) == []
 
 
+@pytest.mark.long
 async def test_leader_without_majority_serves_no_snapshot(tmp_path: Path) -> None:
     with LocalCluster(tmp_path / "data", shape=Shape(3, 1, 3)) as cluster:
         formation = running.formation(cluster)
