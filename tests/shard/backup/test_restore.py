@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterable
 from contextlib import closing
 from pathlib import Path
@@ -15,6 +16,7 @@ from holdfast.protocol.levels import NEWEST, OLDEST, TOKENS_PER_SECOND_BITS, sta
 from holdfast.protocol.names import slot_of
 from holdfast_shard.backup.file import Backup, BackupWriter, Part
 from holdfast_shard.backup.restore import Restore
+from holdfast_shard.backup.summary import summarize
 from holdfast_shard.formation import (
     FormationError,
     load_directory,
@@ -303,3 +305,13 @@ def test_failed_restore_leaves_nothing_and_can_be_repeated(
             restore_of(backup).write(tmp_path / "out", fail)
         assert not list((tmp_path / "out").iterdir())
         assert restore_of(backup).write(tmp_path / "out").is_file()
+
+
+def test_sample_backup_is_restored_with_its_marks_and_nothing_else() -> None:
+    with Backup(Path(__file__).with_name("version-1.backup")) as backup:
+        made, counts = restore_of(backup), Counter()
+        for group, genesis in made.formation.geneses().items():
+            machine = LockMachine(genesis)
+            machine.restore(made.chunks(group))
+            counts += machine.counts()
+        assert counts == {"held": summarize(backup).marks, "slots": 4096, "closed_ms": 2 * CLOSED_MS}
