@@ -64,6 +64,7 @@ class Command:
     output: dict[str, Any]
     began: float
     seconds: float
+    cpu_s: float
     mib: float
 
 
@@ -77,7 +78,8 @@ def run_command(cluster: LocalCluster, *arguments: str | Path) -> Command:
         _, status, usage = os.wait4(process.pid, 0)
     if status:
         raise subprocess.CalledProcessError(os.waitstatus_to_exitcode(status), command)
-    return Command(json.loads(output), began, time.monotonic() - began, usage.ru_maxrss / 1024)
+    cpu_s = usage.ru_utime + usage.ru_stime
+    return Command(json.loads(output), began, time.monotonic() - began, cpu_s, usage.ru_maxrss / 1024)
 
 
 async def has_run(client: holdfast.Client, job: str) -> bool:
@@ -200,7 +202,7 @@ class Drill:
         self._highest_token = 0
         self.problems: list[str] = []
         self.commands = table_of("Commands", ["command"])
-        numbers(self.commands, ["marks", "file, MiB", "seconds", "peak, MiB", "smallest node, MiB"])
+        numbers(self.commands, ["marks", "file, MiB", "seconds", "CPU, s", "peak, MiB", "smallest node, MiB"])
         self.cycles = table_of("Cycles", ["phase"])
         numbers(self.cycles, ["cycles", "p50, ms", "p99, ms", "slowest, ms"])
 
@@ -299,7 +301,7 @@ class Drill:
     def _judge_commands(self, name: str, backup: Command, restore: Command, node_mib: float) -> None:
         marks, seconds = backup.output["marks"], backup.seconds + restore.seconds
         for text, command in ((name, backup), ("restore", restore)):
-            figures = backup.output["bytes"] / 2**20, command.seconds, command.mib, node_mib
+            figures = backup.output["bytes"] / 2**20, command.seconds, command.cpu_s, command.mib, node_mib
             self.commands.add_row(text, f"{marks:,}", *(f"{each:.1f}" for each in figures))
             if marks >= MILLION and command.mib > node_mib:
                 self.problems.append(f"{text} used more memory than a node")
