@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import io
 import json
+import signal
 import time
 from pathlib import Path
 
 import pytest
 
 from holdfast.cli.program import run_program
+from holdfast_shard.backup import restore
 from holdfast_shard.backup.file import BackupWriter, Part
 from holdfast_shard.formation import new_formation, read_formation
 from holdfast_shard.machine import LockMachine, MetaMachine
@@ -92,6 +94,25 @@ def test_restore_asks_first_and_never_overwrites_a_cluster(
     assert run_program([*RESTORE, "--closed-for", "1m"]) == 1
     assert "already exists" in capfd.readouterr().err
     assert Path("out/formation.json").read_bytes() == formation
+
+
+@pytest.mark.parametrize("step", ["fill_directory", "write_formation"])
+def test_restore_that_gets_sigterm_removes_its_files_and_can_be_repeated(
+    step: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    write, handler = getattr(restore, step), signal.getsignal(signal.SIGTERM)
+
+    def write_and_terminate(*arguments: object) -> None:
+        write(*arguments)
+        assert signal.getsignal(signal.SIGTERM) != handler, "SIGTERM would end the process without any cleanup"
+        signal.raise_signal(signal.SIGTERM)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(restore, step, write_and_terminate)
+        assert run_program([*RESTORE, "--closed-for", "1m", "--yes"]) == 128 + signal.SIGTERM
+    assert signal.getsignal(signal.SIGTERM) == handler
+    assert list(Path("out").iterdir()) == []
+    assert run_program([*RESTORE, "--closed-for", "1m", "--yes"]) == 0
 
 
 def test_check_shows_the_contents_and_writes_nothing(capfd: pytest.CaptureFixture[str]) -> None:

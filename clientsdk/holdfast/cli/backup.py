@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import signal
 import sys
 from collections.abc import Iterator
 from pathlib import Path
@@ -26,7 +25,7 @@ from holdfast.protocol.limits import SLOTS
 from holdfast.protocol.typed import variable
 
 from . import credentials
-from .exits import Exit, Signalled, Stop
+from .exits import Exit, Stop, raising_on_sigterm
 from .output import Json, day, duration, note, print_json, printable
 from .servers import need_servers
 
@@ -38,10 +37,6 @@ RESPONSE_S = 15.0
 """The timeout for each response of the router."""
 
 T = TypeVar("T")
-
-
-class _Terminated(SystemExit):
-    """The command has received SIGTERM, and removes its temporary file before it exits."""
 
 
 class _Router(Admin):
@@ -89,19 +84,10 @@ def backup(
             raise Stop(Exit.CONFIG, f"{file} must be a regular file or not exist yet: specify the name of a file")
         if not is_replaceable(file):
             _confirm(f"{file} exists and is not a backup", "choose another name, or replace it with --yes", yes=yes)
-        before = signal.signal(signal.SIGTERM, _terminate)
-        try:
+        with raising_on_sigterm():
             summary = _from_directories(file, data, fill, yes=yes) if data else _from_cluster(file, yes=yes)
-        except _Terminated:
-            return Signalled(signal.SIGTERM)
-        finally:
-            signal.signal(signal.SIGTERM, before)
     show(summary, as_json)
     return Exit.OK
-
-
-def _terminate(*_: object) -> None:
-    raise _Terminated
 
 
 def _from_cluster(file: Path, *, yes: bool) -> Summary:

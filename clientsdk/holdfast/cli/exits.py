@@ -7,6 +7,7 @@ import enum
 import os
 import signal
 import sys
+from collections.abc import Iterator
 from typing import Self
 
 from holdfast.protocol.errors import (
@@ -64,6 +65,25 @@ class Stop(Exception):
     def __init__(self, code: int, why: str) -> None:
         super().__init__(why)
         self.code = code
+
+
+class Terminated(SystemExit):
+    """Aborts a command that has received SIGTERM, so that it removes its unfinished files before it exits."""
+
+
+@contextlib.contextmanager
+def raising_on_sigterm() -> Iterator[None]:
+    """Raise :class:`Terminated` in the block at the first SIGTERM. Later ones do not interrupt the cleanup."""
+
+    def terminate(*_: object) -> None:
+        signal.signal(signal.SIGTERM, signal.SIG_IGN)
+        raise Terminated
+
+    before = signal.signal(signal.SIGTERM, terminate)
+    try:
+        yield
+    finally:
+        signal.signal(signal.SIGTERM, before)
 
 
 def exit_of(error: HoldfastError) -> Exit:

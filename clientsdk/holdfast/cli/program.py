@@ -20,7 +20,7 @@ from .backup import backup
 from .bench import bench
 from .certs import certs
 from .deadlocks import deadlocks
-from .exits import Exit, Signalled, Stop, exit_of
+from .exits import Exit, Signalled, Stop, Terminated, exit_of
 from .lock import lock
 from .output import note, prepare_output
 from .restore import restore
@@ -126,6 +126,8 @@ def run_program(arguments: list[str]) -> int:
         return exit_of(error)
     except (KeyboardInterrupt, typer.Abort):
         return Signalled(signal.SIGINT)
+    except Terminated:
+        return Signalled(signal.SIGTERM)
     except BrokenPipeError:
         # The reader has closed the pipe ('| head'). Write nothing more, not even when flushing at exit.
         sys.stdout = None

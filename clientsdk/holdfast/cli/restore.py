@@ -15,7 +15,7 @@ from holdfast.servers.settings import reachable_address
 
 from .backup import checked, show
 from .durations import seconds
-from .exits import Exit, Stop
+from .exits import Exit, Stop, raising_on_sigterm
 from .output import Json, day, duration, note, print_json
 
 if TYPE_CHECKING:
@@ -79,7 +79,7 @@ def restore(
             typer.confirm(question, abort=True, err=True)
         # Read the clock only now, because the old cluster may have run until the question was answered.
         now_ms = int(time.time() * 1000)
-        with Backup(file) as backup:
+        with raising_on_sigterm(), Backup(file) as backup:
             made = restoring.Restore(
                 backup, addresses, replicas=replicas, closed_ms=closed_ms, rerun_windows=rerun_windows, now_ms=now_ms
             )

@@ -178,6 +178,7 @@ class Restore:
                     disks[record.node] = opened.enter_context(closing(create_directory(directory)))
                     failed.callback(shutil.rmtree, directory, ignore_errors=True)
                 self.fill(disks, on_group)
+            failed.callback((out / FORMATION_FILE).unlink, missing_ok=True)
             write_formation(self.formation, out / FORMATION_FILE)
             failed.pop_all()
 
