@@ -42,7 +42,8 @@ class Summary(msgspec.Struct, frozen=True):
     """The number of API keys, including those of the operator."""
     marks: int
     longest_lease_ms: int
-    """The longest TTL of a session or remaining time of another lease, plus its lock delay."""
+    """The longest TTL of a session or remaining time of another lease, plus its lock delay. It is at least the time for
+    which the cluster was still closed after a restore."""
     slots_missing: int
     """The number of slots that are in no snapshot."""
 
@@ -64,7 +65,9 @@ def summarize(backup: Backup) -> Summary:
                 raise damaged(backup.path, f"slot {slot} is in group {owners[slot]} and in group {group}")
         with _decoding(backup, group):
             group_marks, group_longest_ms = _count(backup.chunks(group), head.clock_ms)
-        marks, longest_ms = marks + group_marks, max(longest_ms, group_longest_ms)
+        # While a restored group is closed, holders of the cluster before it may still rely on their leases.
+        closed_ms = head.restored.closed_until - head.clock_ms
+        marks, longest_ms = marks + group_marks, max(longest_ms, group_longest_ms, closed_ms)
     return Summary(
         file=str(backup.path),
         cluster=backup.cluster,

@@ -141,6 +141,16 @@ def test_group_postpones_grants_and_marks_until_its_clock_has_counted_the_closed
     assert statuses() == {Status.OK}
 
 
+@pytest.mark.parametrize(("passed_ms", "longest_ms"), [(1000, CLOSED_MS - 1000), (CLOSED_MS + 1000, 0)])
+def test_backup_of_a_closed_cluster_reports_the_remaining_time_as_a_lease(
+    cluster: Machines, passed_ms: int, longest_ms: int
+) -> None:
+    cluster.restore(opened=False)
+    cluster.first.pass_time(passed_ms)
+    with Backup(cluster.back_up()) as backup:
+        assert summarize(backup).longest_lease_ms == longest_ms
+
+
 def test_late_copy_of_a_postponed_acquire_has_no_effect(cluster: Machines) -> None:
     cluster.restore(opened=False)
     client, copy = cluster.first.client(), [Op(Kind.ACQUIRE, 1, "a")]
