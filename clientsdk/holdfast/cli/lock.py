@@ -225,7 +225,7 @@ def _describe_blocker(lock: holdfast.LockInfo) -> str:
     if not lock.holders:
         return f"closed for another {lock.closed_for:.0f} s, because its last holder's lease expired"
     holder = lock.holders[0]
-    who = printable(holder.metadata) or holder.process or f"an unnamed holder (token {holder.token})"
+    who = printable(holder.metadata) or f"{holder.process or 'an unnamed holder'} (token {holder.token})"
     others = f" and {lock.holder_count - 1} more" if lock.holder_count > 1 else ""
     return f"held by {who}{others} for {holder.held_for:.0f} s"
 
