@@ -186,6 +186,7 @@ def test_acquire_has_an_unknown_outcome_if_the_agent_is_killed_after_queuing_it(
         assert not waiting.exception(LONG_S).definite
 
 
+@pytest.mark.long
 def test_locks_released_by_others_are_free_at_once(
     client: holdfast.sync.Client, operator: holdfast.sync.Client
 ) -> None:

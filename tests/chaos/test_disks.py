@@ -31,6 +31,7 @@ async def scene(tmp_path: Path) -> AsyncIterator[Scene]:
 
 
 @pytest.mark.timeout(180)
+@pytest.mark.long
 async def test_damage_to_one_journal_loses_no_data(scene: Scene) -> None:
     async with holdfast.connect(scene.cluster.url, scene.cluster.api_key, timeout=30) as client:
         held = [await client.lock(f"name/{number}", ttl=600).acquire() for number in range(LOCKS)]

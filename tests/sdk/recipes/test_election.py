@@ -76,6 +76,7 @@ async def test_campaigns_and_claims_keep_waiting_beyond_24_hours(
 ) -> None:
     monkeypatch.setattr("holdfast.core.client.LOOK_MS", 3_600_000.0)  # otherwise the simulated day takes 86,400 steps
     monkeypatch.setattr("holdfast.core.client.DEAD_MS", math.inf)
+    monkeypatch.setattr("holdfast._client.deadlocks.REPORT_EVERY_MS", 3_600_000.0)
     async with other.lock_all(["e", "f"], ttl=86400):
         locks = [client.election("e", ttl=86400).campaign(), client.claim_any(["f"], ttl=86400)]
         waiting = [asyncio.create_task(lock.acquire()) for lock in locks]

@@ -98,6 +98,7 @@ def trace() -> str:
     return digest.hexdigest()
 
 
+@pytest.mark.long
 def test_run_is_deterministic_across_hash_seeds() -> None:
     expected = trace()
     for seed in ("0", "1", "4242"):

@@ -77,6 +77,7 @@ async def test_earlier_token_of_delegated_hold_is_not_valid(agent: Agent, client
         await client.force_release(agent.hold.name, token=before)
 
 
+@pytest.mark.long
 async def test_unresponsive_agent_delays_other_clients_only_briefly(
     agent: Agent, client: holdfast.Client, service: LocalCluster, settings: dict[str, str]
 ) -> None:

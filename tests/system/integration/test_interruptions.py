@@ -143,6 +143,7 @@ with holdfast.sync.connect() as client:
     assert output_of(cluster, program) == "1 False False"
 
 
+@pytest.mark.long
 def test_lock_object_shared_by_threads_stays_exclusive_under_interruption(cluster: LocalCluster) -> None:
     program = """
 import random, signal, threading, time

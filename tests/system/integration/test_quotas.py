@@ -139,6 +139,7 @@ async def test_lowered_quota_keeps_held_locks_and_rejects_new_ones_until_usage_f
         assert tenant.held() == 4
 
 
+@pytest.mark.long
 async def test_held_quota_is_enforced_across_failover(cluster: LocalCluster) -> None:
     """The test counts the locks that the clients rely on, which are never more than the servers count as held."""
     async with tenant_of(cluster, "stormy") as tenant:
