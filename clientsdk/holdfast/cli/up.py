@@ -84,10 +84,10 @@ def up(
     )
     try:
         with _interruptible(), _running(make()) as cluster, _announced(cluster):
-            if advice := uncompiled_advice():
-                note(f"the servers are not compiled; {advice}")
             if command:
                 return asyncio.run(_run(cluster, command))
+            if advice := uncompiled_advice():
+                note(f"the servers are not compiled; {advice}")
             return asyncio.run(_serve(cluster, directory))
     except ClusterError as error:
         raise Stop(Exit.UNAVAILABLE if error.port_taken else Exit.CONFIG, str(error)) from None
