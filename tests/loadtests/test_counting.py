@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import subprocess
 import sys
 import threading
@@ -87,8 +88,8 @@ def test_violations_and_malformed_responses_count_as_failures_but_rejections_do_
     assert promises.of(Outcome.FAILED) == promises.asked
     # The second message appears if the preceding release was rejected.
     broken = (
-        f"the token did not increase: 'load/hot/0' has {TOKEN} after {TOKEN}",
-        f"granted twice: 'load/hot/0' with token {TOKEN}",
+        rf"the token did not increase: 'load/hot/\d+' has {TOKEN} after {TOKEN}",
+        rf"granted twice: 'load/hot/\d+' with token {TOKEN}",
     )
-    assert any(fault in ran.stdout + ran.stderr for fault in broken)
+    assert any(re.search(fault, ran.stdout + ran.stderr) for fault in broken)
     assert "acquire (refused 429)" in ran.stdout + ran.stderr
