@@ -76,7 +76,7 @@ def test_replacement_finds_nodes_that_have_moved_and_a_router_prefers_it_to_the_
         wait_for(servers, "router-2", 1, 2, 3)
 
 
-def test_nodes_move_beside_an_earlier_release(servers, earlier):
+def test_nodes_move_beside_an_earlier_release(servers, earlier, tmp_path):
     before = earlier.environment
     first, second = free_addresses(2)
     servers.start("node-1", before, "--listen", first)
@@ -86,6 +86,8 @@ def test_nodes_move_beside_an_earlier_release(servers, earlier):
     servers.start("router-2", before)
     # Node 1 announces its address to the meta group's leader, which it can find only at an address in the formation.
     wait_for(servers, "router-1", 1, 2, 3)
+    members = tmp_path / "cluster" / "node-2" / "members.json"
+    wait_until(lambda: members.exists() and first in members.read_text(), "node 2 to store the address of node 1", 60)
     servers.stop("node-2")
     servers.start("node-2", TODAY, "--listen", second)
     wait_for(servers, "router-1", 1, 2, 3)
