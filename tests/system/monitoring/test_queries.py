@@ -59,7 +59,7 @@ def test_alert_fires_while_acquires_time_out(cluster: WatchedCluster) -> None:
 
 
 def test_alert_fires_during_a_deadlock(cluster: WatchedCluster) -> None:
-    key = cluster._new_key("key", "create", "--tenant", "shop")
+    key = cluster._new_key("key", "create", "deadlocks", "--tenant", "shop")
     trust = ssl.create_default_context(cafile=cluster.authority)
 
     def wait_for_own_lock() -> None:
