@@ -86,6 +86,21 @@ class _Owner:
         self._replica.became_leader()
 
 
+class _Engine:
+    """A wrapper around an engine loop, which may be compiled too. It counts the controller's transfers."""
+
+    def __init__(self, engine: Any, count: Callable[[str], None]) -> None:
+        self._engine = engine
+        self._count = count
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._engine, name)
+
+    def transfer(self, group: int, target: int) -> None:
+        self._count("state: leader moved by the controller")
+        self._engine.transfer(group, target)
+
+
 class _Machine:
     """A wrapper around a state machine, which may be compiled too. It intercepts entries and counts snapshots."""
 
@@ -144,13 +159,7 @@ class Logs:
                 return proposal
 
             service._propose = proposing  # type: ignore[assignment]
-        transfer = node.engine.transfer
-
-        def transferring(group: int, target: int) -> None:
-            self._world.count("state: leader moved by the controller")
-            transfer(group, target)
-
-        node.engine.transfer = transferring  # type: ignore[method-assign]
+        node.executor._engine = _Engine(node.engine, self._world.count)
         journal = node.engine.journal
         if journal.torn is not None:
             self._world.count("state: torn tail cut")
