@@ -169,7 +169,7 @@ def _without_figures(router: RouterRecord) -> dict[str, Any]:
 
 
 class GroupFigures(NamedTuple):
-    """What the groups know about a tenant."""
+    """A tenant's figures, as the groups report them."""
 
     used: Amounts
     failures: dict[str, int]

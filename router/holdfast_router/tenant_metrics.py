@@ -42,7 +42,7 @@ _ENDS: Final = tuple(reason for reason in Reason if Reason.RELEASED <= reason <=
 
 
 class _OfRouter(Struct, array_like=True, frozen=True):
-    """What one router has measured for a tenant since it started."""
+    """One router's measurements for a tenant since the router started."""
 
     requests: list[int]
     requests_s: float

@@ -1,4 +1,4 @@
-"""What the steps need from the client that runs them."""
+"""The interface between the steps and the client that runs them."""
 
 from __future__ import annotations
 

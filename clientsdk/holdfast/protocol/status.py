@@ -81,7 +81,7 @@ class NodeStatus(msgspec.Struct):
     controls: bool = False
     """Whether this node runs the controller."""
     waiting: list[str] = []
-    """What the controller on this node wants but cannot do yet, and why."""
+    """The changes that this node's controller cannot make yet, with their reasons."""
 
 
 class AdmissionStatus(msgspec.Struct):

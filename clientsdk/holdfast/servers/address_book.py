@@ -1,4 +1,4 @@
-"""What a node or router knows about the addresses of the nodes, and the order in which it tries them.
+"""The node addresses that a node or router knows, and the order in which it tries them.
 
 An address has two sources. A node reports its own, with a version that only that node raises, and servers pass the
 report on. The meta group also logs each address, which is the only source for a node of an earlier release. The two

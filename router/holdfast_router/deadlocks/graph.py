@@ -26,7 +26,7 @@ class LockState:
 
 
 class _Request(NamedTuple):
-    """What a wait requests. Equal requests have the same blockers, so they share one node of the graph.
+    """The request of a wait. Equal requests have the same blockers, so they share one node of the graph.
 
     Otherwise the number of edges would be the number of a lock's waiters times the number of its holders.
     """

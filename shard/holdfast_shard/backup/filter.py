@@ -26,7 +26,7 @@ _decode_locks: Final = decoder(list[LockRow])
 
 
 class Survey:
-    """What a restore must know about a group's snapshot before it writes any. A group that the backup lacks has no
+    """The facts about a group's snapshot that a restore reads before writing. A group that the backup lacks has no
     chunks."""
 
     def __init__(self, chunks: Iterable[bytes]) -> None:

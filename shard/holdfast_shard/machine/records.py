@@ -54,7 +54,7 @@ class Genesis:
 
 
 class Restored(msgspec.Struct, array_like=True, frozen=True):
-    """What protects a restored group from all that the old cluster did after the backup (level 5 and later).
+    """The limits that protect a restored group from the old cluster's later activity (level 5 and later).
 
     Only a restore sets these values (``docs/internals/locks.md``, Restored groups). A field that is 0 has no effect.
     """

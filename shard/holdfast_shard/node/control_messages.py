@@ -63,7 +63,7 @@ class Steps(msgspec.Struct, frozen=True):
     slow: dict[int, str] = {}
     """The nodes that are slow now, each with the measurement that shows it."""
     waiting: tuple[str, ...] = ()
-    """What the controller wants but cannot do yet, and why."""
+    """A change that the controller cannot make yet, and the reason."""
     history: History = History()
     """The history, including this round."""
 

@@ -43,7 +43,7 @@ class Controller:
         self._awaited: set[int] = set()
         """The nodes that have not responded in the open round. The set is empty between rounds."""
         self.waiting: tuple[str, ...] = ()
-        """What the controller wanted in its last round but could not do."""
+        """The changes that the controller could not make in its last round."""
 
     @property
     def is_active(self) -> bool:
