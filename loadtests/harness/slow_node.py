@@ -18,7 +18,7 @@ def main() -> None:
         sync(descriptor)
 
     # The node looks the function up when it is imported, so this also works with compiled modules.
-    os.fdatasync = delayed  # type: ignore[assignment]
+    os.fdatasync = delayed  # type: ignore[assignment]  # injects the slow disk
     del sys.argv[1:6]
     runpy.run_module("holdfast_shard", run_name="__main__")
 

@@ -77,7 +77,7 @@ def backup(
     if fill is not None and not data:
         raise typer.BadParameter("--fill requires --data, because a running cluster has all its groups")
     need_servers()
-    from holdfast_shard.backup.file import is_replaceable  # noqa: PLC0415
+    from holdfast_shard.backup.file import is_replaceable  # noqa: PLC0415 - needs the server extra
 
     with _unusable_stops():
         if file.exists() and not file.is_file():
@@ -91,8 +91,8 @@ def backup(
 
 
 def _from_cluster(file: Path, *, yes: bool) -> Summary:
-    from holdfast_shard.backup.download import download  # noqa: PLC0415
-    from holdfast_shard.backup.file import BackupWriter  # noqa: PLC0415
+    from holdfast_shard.backup.download import download  # noqa: PLC0415 - needs the server extra
+    from holdfast_shard.backup.file import BackupWriter  # noqa: PLC0415 - needs the server extra
 
     found = credentials.find(rules=True)
     key = found.operator_key or found.api_key
@@ -116,8 +116,8 @@ def _from_cluster(file: Path, *, yes: bool) -> Summary:
 
 
 def _from_directories(file: Path, data: list[Path], fill: Path | None, *, yes: bool) -> Summary:
-    from holdfast_shard.backup.directories import GroupsMissing, Survivors  # noqa: PLC0415
-    from holdfast_shard.backup.file import Backup, BackupWriter  # noqa: PLC0415
+    from holdfast_shard.backup.directories import GroupsMissing, Survivors  # noqa: PLC0415 - needs the server extra
+    from holdfast_shard.backup.file import Backup, BackupWriter  # noqa: PLC0415 - needs the server extra
 
     python = variable("HOLDFAST_REPLAY_AS_PYTHON") or None
     if python is not None and python not in PYTHONS:
@@ -157,7 +157,7 @@ def _confirm(problem: str, remedy: str, *, yes: bool) -> None:
 
 @contextlib.contextmanager
 def _unusable_stops() -> Iterator[None]:
-    from holdfast_shard.backup.file import BackupUnusable  # noqa: PLC0415
+    from holdfast_shard.backup.file import BackupUnusable  # noqa: PLC0415 - needs the server extra
 
     try:
         yield
@@ -168,8 +168,8 @@ def _unusable_stops() -> Iterator[None]:
 def checked(file: Path) -> Summary:
     """Check a backup file and return its summary. Raises :class:`Stop` (CONFIG) if the file is unusable."""
     need_servers()
-    from holdfast_shard.backup.file import Backup  # noqa: PLC0415
-    from holdfast_shard.backup.summary import summarize  # noqa: PLC0415
+    from holdfast_shard.backup.file import Backup  # noqa: PLC0415 - needs the server extra
+    from holdfast_shard.backup.summary import summarize  # noqa: PLC0415 - needs the server extra
 
     with _unusable_stops(), Backup(file) as opened:
         return summarize(opened)

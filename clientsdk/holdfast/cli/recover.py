@@ -49,8 +49,8 @@ def recover(
     certificate. It is recorded in the audit log. The old keys stay valid until you revoke them.
     """
     # Other commands must not pay for importing the code of the servers.
-    from holdfast.servers.formation import FormationError, read_formation  # noqa: PLC0415
-    from holdfast.servers.meta_leader import MetaLeader  # noqa: PLC0415
+    from holdfast.servers.formation import FormationError, read_formation  # noqa: PLC0415 - slow to import
+    from holdfast.servers.meta_leader import MetaLeader  # noqa: PLC0415 - slow to import
 
     tls = _certificates(tls_cert, tls_key, tls_ca, plaintext=plaintext)
     given = None if join is None else _addresses(join)

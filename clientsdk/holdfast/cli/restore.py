@@ -67,7 +67,7 @@ def restore(
     summary = checked(file)
 
     from holdfast_shard.backup import restore as restoring  # noqa: PLC0415 - needs the servers' dependencies
-    from holdfast_shard.backup.file import Backup, BackupUnusable  # noqa: PLC0415
+    from holdfast_shard.backup.file import Backup, BackupUnusable  # noqa: PLC0415 - needs the server extra
 
     warnings = _warnings(summary, closed_ms, rerun_windows=rerun_windows)
     try:

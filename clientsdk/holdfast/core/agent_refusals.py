@@ -34,5 +34,5 @@ def error_of(refusal: LockRefusal) -> HoldfastError:
     if "names" in refusal.details:
         error.names = tuple(refusal.details["names"])  # type: ignore[attr-defined]
     if refusal.details.get("holder"):
-        error.holder = msgspec.convert(refusal.details["holder"], ProcessInfo)  # type: ignore[attr-defined]
+        error.holder = msgspec.convert(refusal.details["holder"], ProcessInfo)  # type: ignore[attr-defined]  # a LockTimeout
     return error

@@ -31,7 +31,7 @@ log = logging.getLogger("holdfast.locust")
 events.init.add_listener(_page.keep_keys_secret)
 
 
-class TaskEnded(RequestFailed, RescheduleTask):  # type: ignore[misc, unused-ignore]
+class TaskEnded(RequestFailed, RescheduleTask):  # type: ignore[misc, unused-ignore]  # Locust is optional
     """An error that has been reported. If a task does not catch it, Locust goes on to the next task."""
 
 
@@ -94,12 +94,12 @@ class HoldfastUser(Operations, User):
         """
         if error.outcome is Outcome.BUSY:
             return 0.0
-        return (error.retry_after_ms / 1000 or REST_AFTER_FAILURE_S) * (1 + random.random() * JITTER)  # noqa: S311
+        return (error.retry_after_ms / 1000 or REST_AFTER_FAILURE_S) * (1 + random.random() * JITTER)  # noqa: S311 - jitter
 
     def _request(self, verb: str, **arguments: Any) -> Any:
         if isinstance(sys.exception(), gevent.GreenletExit | StopUser):
             # The task is cleaning up. An error would replace the exception that stops the user, and the run would hang.
-            self._state = LOCUST_STATE_STOPPING  # type: ignore[assignment, unused-ignore]
+            self._state = LOCUST_STATE_STOPPING  # type: ignore[assignment, unused-ignore]  # Locust is optional
         time.sleep(max(self._resume_s - time.monotonic(), 0))
         if not self._is_open:
             self._connect()
