@@ -7,29 +7,18 @@ tenant's key with the role ``admin`` gives access to that tenant's keys, locks, 
 from __future__ import annotations
 
 import asyncio
-import contextlib
-import os
 import ssl
-import sys
-import weakref
 from collections.abc import AsyncIterator, Callable, Generator
 from types import TracebackType
-from typing import Any, Final, Literal, TypeVar
+from typing import Any, Final, Literal
 
 from ._client.reprs import client_repr
-from ._transport import confinement
-from ._transport.diagnosis import why_not_connected, why_not_greeted
-from ._transport.forgotten import warn_of_forgotten_client
-from ._transport.url import Address, key_of, parse_url, warn_of_unknown_variables
+from ._transport.admin import AdminTransport
+from ._transport.url import key_of, parse_url, warn_of_unknown_variables
 from ._util.arguments import admin_timeout_s_of
-from ._util.throttling import when_admitted
 from .protocol import administration
-from .protocol.addresses import join_address
-from .protocol.admin_input import understood
 from .protocol.administration import (
     AddressUse,
-    AdminCall,
-    AdminRequest,
     ClusterHealth,
     ClusterLevel,
     ContendedList,
@@ -51,19 +40,22 @@ from .protocol.administration import (
     TenantMade,
     TenantUsage,
     WaiterDetail,
-    decode_result,
 )
-from .protocol.backup import BackupRequest
-from .protocol.changes import CHANGE_ID_BYTES, DeleteTenant, ResumeTenant, RevokeKey, SuspendTenant
+from .protocol.changes import DeleteTenant, ResumeTenant, RevokeKey, SuspendTenant
+from .protocol.cluster import (
+    ClusterInfo,
+    GroupInfo,
+    JoinTokenInfo,
+    NodeInfo,
+    SetCluster,
+    ShowCluster,
+    Waiting,
+    WantedInfo,
+)
 from .protocol.deadlocks import DeadlockInfo, DeadlockWaiter
-from .protocol.errors import BadMessage, Conflict, HoldfastError, InvalidArgument, OutcomeUnknown, Unavailable
-from .protocol.frames import UNREADABLE, encode
-from .protocol.limits import PROTOCOL_VERSION
-from .protocol.messages import Hello, Msg, Role, decode_refusal
+from .protocol.errors import InvalidArgument, OutcomeUnknown, Unavailable
 from .protocol.redact import quoted
-from .protocol.stream import Connection, open_connection
 from .protocol.tenants import DEFAULT_PLAN, KeyRole
-from .protocol.tls import trust_of
 
 __all__ = [
     "connect",
@@ -72,18 +64,22 @@ __all__ = [
     "KeyRole",
     "AddressUse",
     "ClusterHealth",
+    "ClusterInfo",
     "ClusterLevel",
     "ContendedList",
     "ContendedLock",
     "DeadlockInfo",
     "DeadlockWaiter",
+    "GroupInfo",
     "HolderDetail",
+    "JoinTokenInfo",
     "KeyInfo",
     "KeyMade",
     "KeyUsage",
     "LockDetail",
     "LockHistory",
     "MarkDetail",
+    "NodeInfo",
     "PastHoldDetail",
     "Percentiles",
     "QuotaUse",
@@ -93,17 +89,17 @@ __all__ = [
     "TenantMade",
     "TenantUsage",
     "WaiterDetail",
+    "Waiting",
+    "WantedInfo",
 ]
 
-DIAL_S: Final = 2.0
-"""The time limit for connecting to one router, after which the client tries the next."""
 PAGE: Final = 100
 """The number of entries that a listing fetches with each request."""
+POLL_S: Final = 0.2
+"""The pause between two requests while the client waits for the cluster to settle."""
 
-T = TypeVar("T")
 
-
-class Admin:
+class Admin(AdminTransport):
     """A client for administrative requests. Create it with :func:`holdfast.admin.connect`.
 
     The client uses one connection to one router, and reconnects when necessary. Several tasks can use it concurrently.
@@ -113,17 +109,6 @@ class Admin:
     A tenant's request raises ``Throttled`` if it exceeds the rate limit for administration. Iterators instead wait for
     the limit, up to the client's timeout for each page.
     """
-
-    def __init__(self, address: Address, api_key: str, timeout_s: float, tls: ssl.SSLContext | None) -> None:
-        self._address = address
-        self._key = api_key
-        self._timeout_s = timeout_s
-        self._tls = trust_of(tls) if address.tls else None
-        self._connection: Connection | None = None
-        self._greeted: asyncio.Future[None] | None = None
-        self._waiting: dict[int, asyncio.Future[bytes]] = {}
-        self._next = 1
-        self._opening = asyncio.Lock()
 
     def __repr__(self) -> str:
         is_connected = self._connection is not None and not self._connection.closed
@@ -562,149 +547,66 @@ class Admin:
         """
         return await self._request_newer(administration.UpgradeCluster(), ClusterLevel)
 
-    # The connection.
+    async def cluster(self) -> ClusterInfo:
+        """Return the nodes and groups of the cluster, and the changes under way. This requires the operator's key.
 
-    async def open(self) -> None:
-        """Connect to the first router that responds. :func:`connect` and the requests call this automatically.
+        Returns:
+            The shape of the cluster as it is and as it is wanted. It is also available while groups have no leader.
+        """
+        return await self._request_newer(ShowCluster(), ClusterInfo)
+
+    async def set_cluster(self, *, replicas: int | None = None) -> ClusterInfo:
+        """Change the wanted shape of the cluster. This requires the operator's key.
+
+        The cluster carries out the change while it serves. Use :meth:`wait_until_settled` to wait for the end.
+
+        Args:
+            replicas: The number of replicas of each lock group: 1, 3 or 5.
+
+        Returns:
+            The cluster right after the change was recorded.
 
         Raises:
-            Unavailable: If no router responds in time.
-            Unauthenticated: If the API key is unknown.
-            Forbidden: If the tenant is suspended.
+            Conflict: If the cluster has too few nodes, or has not been upgraded to level 5.
         """
-        confinement.check(self._address, self._key)
-        trouble: HoldfastError | None = None
-        for host, port in self._address.ways:
+        return await self._request_newer(SetCluster(replicas), ClusterInfo)
+
+    async def wait_until_settled(
+        self,
+        timeout: float = 600.0,  # noqa: ASYNC109 - unlike asyncio.timeout, the wait returns the last state
+        *,
+        on_progress: Callable[[ClusterInfo], object] | None = None,
+    ) -> ClusterInfo:
+        """Wait until the voters and slots of all groups are as wanted. This requires the operator's key.
+
+        The wait continues if a router fails or restarts.
+
+        Args:
+            timeout: The longest time to wait, in seconds.
+            on_progress: A function that is called with the first state of the cluster and with each different one.
+
+        Returns:
+            The last state of the cluster. Its ``settled`` is false if the time has run out.
+
+        Raises:
+            Unavailable: If no router has responded in the whole time.
+        """
+        clock = asyncio.get_running_loop().time
+        deadline = clock() + admin_timeout_s_of(timeout)
+        last: ClusterInfo | None = None
+        while True:
             try:
-                await self._dial(host, port)
-            except (OSError, TimeoutError, Unavailable) as error:
-                silent = "timed out; the router may be cut off from the meta group: see 'holdfast status'"
-                why = silent if isinstance(error, TimeoutError) else why_not_connected(error, self._tls)
-                trouble = Unavailable(f"{join_address(host, port)}: {why}")
+                state = await self.cluster()
+            except (Unavailable, OutcomeUnknown) as error:
+                if last is None and clock() >= deadline:
+                    raise Unavailable(str(error)) from None
             else:
-                return
-        assert trouble is not None, "an address has at least one host"
-        raise trouble
-
-    async def close(self) -> None:
-        """Close the connection. Requests that are still in flight raise ``OutcomeUnknown``."""
-        if self._connection is not None:
-            self._connection.close()
-            self._connection.abort()  # TLS would wait for the router's response, and the event loop may end first
-            self._connection = None
-
-    def __del__(self) -> None:
-        connection = getattr(self, "_connection", None)
-        if connection is None or connection.closed or self._greeted is None or sys.is_finalizing():
-            return
-        with contextlib.suppress(RuntimeError):  # the event loop is closed, and the transport is collected with it
-            self._greeted.get_loop().call_soon_threadsafe(connection.abort)
-        warn_of_forgotten_client()
-
-    async def _dial(self, host: str, port: int) -> None:
-        greeted = self._greeted = asyncio.get_running_loop().create_future()
-        tls = self._tls.current() if self._tls else None
-        async with asyncio.timeout(min(DIAL_S, self._timeout_s)):
-            connection = await open_connection(
-                lambda: Connection(_weakly(self._message), _weakly(self._closed)), host, port, tls, host
-            )
-            self._connection = connection
-            connection.send(Msg.HELLO, 0, 0, encode(Hello(PROTOCOL_VERSION, Role.CLIENT, self._key, agent="admin")))
-            try:
-                await greeted
-            except BaseException:
-                connection.abort()
-                raise
-
-    def _message(self, connection: Connection, kind: int, group: int, request: int, body: bytes | None) -> None:
-        if connection is not self._connection or body is None:
-            return
-        waiting = self._waiting.get(request)
-        if kind == Msg.WELCOME and self._greeted is not None and not self._greeted.done():
-            self._greeted.set_result(None)
-        elif kind == Msg.ADMIN and waiting is not None and not waiting.done():
-            waiting.set_result(body)
-        elif kind == Msg.REFUSED:
-            self._refused(waiting if request else None, body)
-
-    def _refused(self, waiting: asyncio.Future[bytes] | None, body: bytes) -> None:
-        try:
-            error = decode_refusal(body).error()
-        except UNREADABLE as reason:
-            error = BadMessage(f"the router's refusal cannot be read: {reason}")
-        if waiting is not None:
-            if not waiting.done():
-                waiting.set_exception(error)
-        elif self._greeted is not None and not self._greeted.done():
-            self._greeted.set_exception(error)
-
-    def _closed(self, connection: Connection, error: Exception | None) -> None:
-        if connection is not self._connection:
-            return
-        if self._greeted is not None and not self._greeted.done():
-            why = why_not_greeted(str(error or "the router closed the connection"), self._tls)
-            self._greeted.set_exception(Unavailable(why))
-        for waiting in self._waiting.values():
-            if not waiting.done():
-                waiting.set_exception(OutcomeUnknown("the connection was lost: check whether the request took effect"))
-
-    async def _page(self, request: AdminRequest, kind: type[T]) -> T:
-        """Fetch one page of a listing, and wait if necessary: a long listing exceeds the tenant's rate by itself."""
-        return await when_admitted(lambda: self._request_newer(request, kind), self._timeout_s)
-
-    async def _request_newer(self, request: AdminRequest | BackupRequest, kind: type[T]) -> T:
-        """Send a request that routers of earlier releases do not know, and raise ``Conflict`` if the router is one."""
-        try:
-            return await self._request(request, kind)
-        except BadMessage as error:
-            if "$.request.type" not in str(error):
-                raise
-            text = "this router runs an older release: update every router, then run 'holdfast upgrade'"
-            raise Conflict(text) from error
-
-    async def _connected(self) -> Connection:
-        """Return the connection. If it is closed, one caller opens a new one while the other callers wait."""
-        confinement.check(self._address, self._key)  # a test may have begun since the connection was opened
-        try:
-            async with asyncio.timeout(self._timeout_s), self._opening:
-                if self._connection is None or self._connection.closed:
-                    await self.open()
-        except TimeoutError:
-            raise Unavailable(f"no router responded within {self._timeout_s:g} s") from None
-        assert self._connection is not None
-        return self._connection
-
-    async def _request(self, request: AdminRequest | BackupRequest, kind: type[T]) -> T:
-        if not isinstance(request, BackupRequest):
-            request = understood(request)
-        connection = await self._connected()
-        number, self._next = self._next, self._next % 0xFFFFFFFF + 1
-        answer: asyncio.Future[bytes] = asyncio.get_running_loop().create_future()
-        self._waiting[number] = answer
-        connection.send(Msg.ADMIN, 0, number, encode(AdminCall(os.urandom(CHANGE_ID_BYTES), request)))
-        try:
-            async with asyncio.timeout(self._timeout_s):
-                body = await answer
-            result: T = decode_result(body, kind)
-            return result
-        except TimeoutError:
-            text = f"no response within {self._timeout_s:g} s: check whether the request took effect"
-            raise OutcomeUnknown(text) from None
-        except UNREADABLE as error:
-            raise BadMessage(f"the router sent an invalid result: {error}") from None
-        finally:
-            del self._waiting[number]
-
-
-def _weakly(method: Callable[..., None]) -> Callable[..., None]:
-    """Return a callback that does not keep the method's object alive. The event loop keeps every open connection."""
-    reference = weakref.WeakMethod(method)
-
-    def call(*arguments: object) -> None:
-        if (found := reference()) is not None:
-            found(*arguments)
-
-    return call
+                if on_progress is not None and state != last:
+                    on_progress(state)
+                last = state
+            if last is not None and (last.settled or clock() >= deadline):
+                return last
+            await asyncio.sleep(POLL_S)
 
 
 class Connecting:

@@ -5,7 +5,7 @@ import socket
 import pytest
 from rich.console import Console
 
-from holdfast import admin
+from holdfast._transport import admin
 from holdfast.cli import contention
 from holdfast.cli.program import run_program
 from holdfast.protocol.administration import ContendedList

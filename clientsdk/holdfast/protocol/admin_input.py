@@ -32,7 +32,7 @@ AUDIT_ACTIONS: Final = (
     *("tenant.create", "tenant.set", "tenant.suspend", "tenant.resume", "tenant.delete"),
     *("key.create", "key.rotate", "key.revoke", "key.recover"),
     *("lock.break", "lock.steal", "lock.unmark", "session.end"),
-    *("cluster.upgrade", "cluster.backup", "cluster.restore"),
+    *("cluster.upgrade", "cluster.set", "cluster.backup", "cluster.restore"),
 )
 _TENANT_ID: Final = re.compile(r"[a-z0-9][a-z0-9-]*")
 

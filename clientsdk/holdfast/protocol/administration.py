@@ -13,6 +13,7 @@ from msgspec import Meta, Struct
 
 from .backup import BackupRequest
 from .changes import DeleteTenant, ResumeTenant, RevokeKey, SuspendTenant
+from .cluster import ClusterInfo, SetCluster, ShowCluster
 from .deadlocks import DeadlockInfo
 from .frames import decoder
 from .limits import TOKEN_MAX
@@ -249,6 +250,8 @@ AdminRequest = (
     | EndSession
     | ShowStatus
     | UpgradeCluster
+    | ShowCluster
+    | SetCluster
     | ListAudit
     | ListUsage
     | ListKeyUsage
@@ -265,6 +268,7 @@ LOOKS = (
     ShowLock,
     ListSessions,
     ShowStatus,
+    ShowCluster,
     ListAudit,
     ListUsage,
     ListKeyUsage,
@@ -736,6 +740,7 @@ AdminResult = (
     | AuditList
     | ClusterHealth
     | ClusterLevel
+    | ClusterInfo
     | UsageList
     | KeyUsageList
     | LockHistory
