@@ -7,6 +7,7 @@ from holdfast_shard.raft.disk import DiskError
 from holdfast_shard.raft.journal import Journal, JournalFailed
 from holdfast_shard.raft.segments import KEPT, START, GroupLog
 from holdfast_shard.raft.snapshots import Snapshot, SnapshotReceiver, SnapshotStore, SnapshotWriter
+from holdfast_shard.raft.voters import VoterList
 from tests.shard.raft.journal_bugs import BUGS
 
 from .mutant import Mutant, Promise, Selection, Simulation, patch
@@ -65,9 +66,11 @@ def _publishes_without_sync(self: snapshots._Draft) -> None:
     self._file = None
 
 
-def _removes_the_older_first(self: SnapshotStore, index: int, term: int) -> SnapshotWriter:
+def _removes_the_older_first(
+    self: SnapshotStore, index: int, term: int, voters: VoterList | None = None
+) -> SnapshotWriter:
     self.remove_older(index)
-    return _BEGIN(self, index, term)
+    return _BEGIN(self, index, term, voters)
 
 
 def _takes_any_snapshot(self: SnapshotReceiver) -> Snapshot:
@@ -80,7 +83,7 @@ def _believes_every_file(self: SnapshotStore, name: str) -> Snapshot:
     file = self._disk.open(name)
     begin = file.read(0, snapshots._HEADER.size)
     _, _, index, term = snapshots._HEADER.unpack(begin.ljust(snapshots._HEADER.size, b"\0"))
-    return Snapshot(self._disk, file, name, index, term, 0)
+    return Snapshot(self._disk, file, name, index, term, 0, None)
 
 
 _BEGIN = SnapshotStore.begin

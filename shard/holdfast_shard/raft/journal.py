@@ -29,9 +29,11 @@ from .segments import (
     REPLACED,
     SEGMENT,
     START,
+    TOMBSTONE,
     TRUNCATE,
     VOTE,
     GroupLog,
+    Tombstone,
     encode_checkpoint,
     encode_header,
     encode_vote,
@@ -39,7 +41,7 @@ from .segments import (
     segment_name,
 )
 
-__all__ = ["Journal", "JournalDamaged", "JournalFailed", "JournalFull", "RecoveredGroup", "TornTail"]
+__all__ = ["Journal", "JournalDamaged", "JournalFailed", "JournalFull", "RecoveredGroup", "Tombstone", "TornTail"]
 
 SEGMENT_BYTES: Final = 64 << 20
 SEGMENT_BYTES_MAX: Final = 1 << 30
@@ -211,6 +213,13 @@ class Journal:
         except DiskError as error:
             raise self._failed(error) from error
 
+    def stored(self, group: int) -> RecoveredGroup:
+        """Return the term, vote and tombstone of a group that has no log here, so that a new replica continues from
+        them."""
+        log = self._groups.get(group) or GroupLog()
+        assert log.last == 0, "the group still has a log"
+        return RecoveredGroup.of(log, [])
+
     # Appending.
 
     def append_entry(self, group: int, index: int, term: int, payload: bytes) -> int:
@@ -219,7 +228,11 @@ class Journal:
         `index` must follow the group's last index. The journal keeps a reference to the payload until the next flush.
         """
         log = self._groups.get(group) or GroupLog()
-        assert index == log.last + 1 or (log.last == 0 and index > 0), "log indices must be consecutive"
+        if log.last:
+            assert index == log.last + 1, "log indices must be consecutive"
+        else:
+            assert index > 0, "log indices must be positive"
+            assert log.tombstone is None, "the log of a deleted replica must start with a snapshot"
         if self._carrier is not None:
             self._carry(self._carrier, max(CARRY_STEP_BYTES, CARRY_STEP_FACTOR * len(payload)))
         number = self._append(ENTRY, group, index, term, payload)
@@ -242,12 +255,28 @@ class Journal:
 
     def append_start(self, group: int, index: int, term: int) -> int:
         """Record that the log now starts after a snapshot at (index, term). The existing log is discarded unless it
-        contains that entry."""
+        contains that entry. The snapshot takes the place of a tombstone, which must admit it."""
         log = self._groups.get(group) or GroupLog()
         kept = log.term_at(index) == term
         number = self._append(START, group, index, term, KEPT if kept else REPLACED)
         self._groups[group] = log
         log.start(index, kept=kept)
+        self._collect()
+        return number
+
+    def append_tombstone(self, group: int, index: int, term: int) -> int:
+        """Record that the group's replica is deleted and that its log ended at (index, term). Return the write number.
+
+        The entries are discarded. The term, the vote and the tombstone stay, and an earlier tombstone is never lowered.
+        The group's snapshots may be deleted once this record is durable.
+        """
+        log = self._groups.get(group) or GroupLog()
+        tombstone = log.tombstone
+        if tombstone is None or tombstone.admits(index, term):
+            tombstone = Tombstone(index, term)
+        number = self._append(TOMBSTONE, group, tombstone.index, tombstone.term)
+        self._groups[group] = log
+        log.delete(tombstone)
         self._collect()
         return number
 

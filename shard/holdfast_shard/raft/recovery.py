@@ -24,9 +24,11 @@ from .segments import (
     RELEASE,
     SEGMENT,
     START,
+    TOMBSTONE,
     TRUNCATE,
     VOTE,
     GroupLog,
+    Tombstone,
     decode_checkpoint,
     decode_vote,
     highest_mark,
@@ -68,6 +70,12 @@ class RecoveredGroup:
     released: int = 0
     """The index up to which the log was compacted. The replica must not start without a snapshot that covers this
     index."""
+    tombstone: Tombstone | None = None
+    """The tombstone, if the replica was deleted and the journal has recorded no snapshot since."""
+
+    @staticmethod
+    def of(log: GroupLog, entries: list[tuple[int, int, bytes]]) -> RecoveredGroup:
+        return RecoveredGroup(log.term, log.voted_for, entries, log.released, log.tombstone)
 
 
 @dataclass(slots=True)
@@ -98,6 +106,11 @@ class _Replay:
             self.entries.clear()
             self.carried.clear()
         self.log.start(index, kept=kept)
+
+    def delete(self, tombstone: Tombstone) -> None:
+        self.entries.clear()
+        self.carried.clear()
+        self.log.delete(tombstone)
 
     def carry(self, index: int, kept: _Carried) -> None:
         here = self.entries[0][0] if self.entries else self.log.last + 1
@@ -146,10 +159,7 @@ class Recovery:
         return {group: replay.log for group, replay in self._replays.items()}
 
     def recovered(self) -> dict[int, RecoveredGroup]:
-        return {
-            group: RecoveredGroup(replay.log.term, replay.log.voted_for, replay.entries, replay.log.released)
-            for group, replay in self._replays.items()
-        }
+        return {group: RecoveredGroup.of(replay.log, replay.entries) for group, replay in self._replays.items()}
 
     def unproved(self) -> list[tuple[str, int]]:
         """Return the (file, offset) at which the possibly unsynced records start in each segment, oldest first."""
@@ -203,6 +213,8 @@ class Recovery:
                     raise JournalDamaged(
                         segment_name(segment), at, f"group {group}: entry {index} follows entry {log.last}"
                     )
+                if log.tombstone is not None:
+                    raise JournalDamaged(segment_name(segment), at, f"group {group}: entry {index} follows a tombstone")
                 replay.entries.append((index, term, data[at + HEADER_BYTES : end]))
                 log.append(index, term, segment, length)
             else:
@@ -234,6 +246,8 @@ class Recovery:
             replay.start(index, kept=payload == KEPT)
         elif kind == RELEASE:
             replay.log.release(index)
+        elif kind == TOMBSTONE:
+            replay.delete(Tombstone(index, term))
         elif kind == CARRIED:
             replay.carry(index, _Carried(term, payload, segment))
         else:
@@ -250,6 +264,7 @@ class Recovery:
             for told in summaries:
                 log = self._replays.setdefault(told.group, _Replay()).log
                 log.term, log.voted_for, log.released, log.last = told.term, told.voted_for, told.released, told.last
+                log.tombstone = told.tombstone
         elif summaries != [replay.log.summary(group) for group, replay in sorted(self._replays.items())]:
             raise JournalDamaged(segment_name(segment), 0, "the header contradicts the earlier segments")
 

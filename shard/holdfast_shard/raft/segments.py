@@ -27,8 +27,9 @@ START: Final = b"HFRB"
 RELEASE: Final = b"HFRR"
 CARRIED: Final = b"HFRC"
 MARK: Final = b"HFRM"
+TOMBSTONE: Final = b"HFRD"
 
-_KINDS: Final = frozenset({SEGMENT, ENTRY, TRUNCATE, VOTE, START, RELEASE, CARRIED, MARK})
+_KINDS: Final = frozenset({SEGMENT, ENTRY, TRUNCATE, VOTE, START, RELEASE, CARRIED, MARK, TOMBSTONE})
 _NUMBERS_MAX: Final = 1 << 24
 """An upper bound on the number of records that are written between two syncs."""
 _WORK_FACTOR: Final = 16
@@ -43,12 +44,32 @@ after that one are kept."""
 REPLACED: Final = b"\x00"
 
 _VERSION: Final = 1
+_VERSION_WITH_TOMBSTONES: Final = 2
+"""The version of a segment header that lists tombstones. All other headers keep the version that older releases
+read."""
 _CHECKPOINT: Final = struct.Struct("<HI")
 _GROUP: Final = struct.Struct("<IQqQQ")
+_TOMBSTONE: Final = struct.Struct("<IQQ")
 _NOBODY: Final = -1
 
 
 _NAME: Final = re.compile(r"journal-([0-9a-f]{16})\.log")
+
+
+@dataclass(frozen=True, slots=True)
+class Tombstone:
+    """The position of the last entry that a deleted replica had.
+
+    A leader may have counted the replica's acknowledgement of that entry. If the replica returned with an older state,
+    it could help to elect a leader that lacks the entry.
+    """
+
+    index: int
+    term: int
+
+    def admits(self, index: int, term: int) -> bool:
+        """Return whether a log that ends at (index, term) is at least as up to date as the deleted one."""
+        return (term, index) >= (self.term, self.index)
 
 
 @dataclass(frozen=True, slots=True)
@@ -62,6 +83,7 @@ class GroupSummary:
     """The index up to which entries may be missing, because a snapshot covers them."""
     last: int
     """The last index of the log, or 0 if the log is empty."""
+    tombstone: Tombstone | None = None
 
 
 def place(segment: int, offset: int) -> int:
@@ -123,26 +145,35 @@ def _is_plausible_header(data: bytes, start: int, lowest: int) -> bool:
 
 
 def encode_checkpoint(summaries: list[GroupSummary]) -> bytes:
-    parts = [_CHECKPOINT.pack(_VERSION, len(summaries))]
+    tombstones = [_TOMBSTONE.pack(s.group, s.tombstone.index, s.tombstone.term) for s in summaries if s.tombstone]
+    parts = [_CHECKPOINT.pack(_VERSION_WITH_TOMBSTONES if tombstones else _VERSION, len(summaries))]
     for s in summaries:
         voted_for = _NOBODY if s.voted_for is None else s.voted_for
         parts.append(_GROUP.pack(s.group, s.term, voted_for, s.released, s.last))
-    return b"".join(parts)
+    return b"".join(parts + tombstones)
 
 
 def decode_checkpoint(payload: bytes) -> list[GroupSummary]:
-    """Decode a segment header. Raise ValueError if its version or length is wrong."""
+    """Decode a segment header. Raise ValueError if it is malformed or has an unknown version."""
     if len(payload) < _CHECKPOINT.size:
         raise ValueError("the segment header is too short")
     version, count = _CHECKPOINT.unpack_from(payload)
-    if version != _VERSION:
-        raise ValueError(f"journal version {version} is not supported; this release reads version {_VERSION}")
-    if len(payload) != _CHECKPOINT.size + count * _GROUP.size:
+    if version not in (_VERSION, _VERSION_WITH_TOMBSTONES):
+        raise ValueError(
+            f"journal version {version} is not supported; this release reads versions {_VERSION} and "
+            f"{_VERSION_WITH_TOMBSTONES}"
+        )
+    end = _CHECKPOINT.size + count * _GROUP.size
+    if len(payload) < end or (len(payload) - end) % _TOMBSTONE.size:
         raise ValueError("the segment header has the wrong length")
-    return [
-        GroupSummary(group, term, None if voted_for == _NOBODY else voted_for, released, last)
-        for group, term, voted_for, released, last in _GROUP.iter_unpack(payload[_CHECKPOINT.size :])
+    tombstones = {group: Tombstone(index, term) for group, index, term in _TOMBSTONE.iter_unpack(payload[end:])}
+    summaries = [
+        GroupSummary(group, term, None if voted_for == _NOBODY else voted_for, released, last, tombstones.get(group))
+        for group, term, voted_for, released, last in _GROUP.iter_unpack(payload[_CHECKPOINT.size : end])
     ]
+    if encode_checkpoint(summaries) != payload:
+        raise ValueError("the tombstones in the segment header do not match its version or its groups")
+    return summaries
 
 
 def encode_vote(voted_for: int | None) -> int:
@@ -190,10 +221,11 @@ class Run:
 class GroupLog:
     """The journal's bookkeeping for one group: its term, its vote and the locations of its live entries.
 
-    Invariants: `runs` are contiguous, ascending and cover exactly (released, last]. `released` never decreases.
+    Invariants: `runs` are contiguous, ascending and cover exactly (released, last]. `released` never decreases,
+    except that a tombstone resets it and `last` to 0.
     """
 
-    __slots__ = ("_open", "last", "released", "runs", "term", "voted_for")
+    __slots__ = ("_open", "last", "released", "runs", "term", "tombstone", "voted_for")
 
     def __init__(self) -> None:
         self.term = 0
@@ -201,6 +233,8 @@ class GroupLog:
         self.released = 0
         self.last = 0
         """The last index of the log, or 0 before the first ENTRY or START record."""
+        self.tombstone: Tombstone | None = None
+        """The tombstone of the deleted replica, until a snapshot starts a new log."""
         self.runs: list[Run] = []
         self._open: Run | None = None
         """The run of consecutive entries that the next appended entry may extend."""
@@ -234,6 +268,14 @@ class GroupLog:
             self.runs.clear()
             self._open = None
             self.released = self.last = index
+            self.tombstone = None
+
+    def delete(self, tombstone: Tombstone) -> None:
+        """Replace the log with a tombstone. The term and the vote stay."""
+        self.runs.clear()
+        self._open = None
+        self.released = self.last = 0
+        self.tombstone = tombstone
 
     def release(self, index: int) -> None:
         index = min(index, self.last)
@@ -284,4 +326,4 @@ class GroupLog:
         self.last, self._open = last, None
 
     def summary(self, group: int) -> GroupSummary:
-        return GroupSummary(group, self.term, self.voted_for, self.released, self.last)
+        return GroupSummary(group, self.term, self.voted_for, self.released, self.last, self.tombstone)

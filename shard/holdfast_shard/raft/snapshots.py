@@ -13,8 +13,13 @@ from collections.abc import Iterator
 from typing import Final
 
 from .disk import TEMPORARY_SUFFIX, AppendFile, Disk, DiskError, ReadFile
+from .segments import Tombstone
+from .voters import VoterList
 
 MAGIC: Final = b"HFSNAP01"
+MAGIC_WITH_VOTERS: Final = b"HFSNAP02"
+"""The format whose first chunk is the voter list. A group that has never had a CONFIG entry keeps the format that older
+releases read."""
 _HEADER: Final = struct.Struct("<8sIQQ")
 """The file header: magic bytes with the format version, group, index and term. A CRC-32 of the header follows it."""
 _CRC: Final = struct.Struct("<I")
@@ -45,7 +50,9 @@ class Snapshot:
     """A verified snapshot of the state after the entry (index, term). It stays readable after a newer one replaces
     it."""
 
-    def __init__(self, disk: Disk, file: ReadFile, name: str, index: int, term: int, crc: int) -> None:
+    def __init__(
+        self, disk: Disk, file: ReadFile, name: str, index: int, term: int, crc: int, voters: VoterList | None
+    ) -> None:
         self._disk = disk
         self._file = file
         self._name = name
@@ -53,6 +60,8 @@ class Snapshot:
         self.term = term
         self.crc: Final = crc
         """The CRC-32 of the whole file, except for the last four bytes, which store it."""
+        self.voters: Final = voters
+        """The voters as of `index`, or None if they are still those with which the group was formed."""
 
     @property
     def size(self) -> int:
@@ -68,7 +77,7 @@ class Snapshot:
         return read_chunks(self._file, self._name)
 
     def renamed(self, name: str) -> Snapshot:
-        return Snapshot(self._disk, self._file, name, self.index, self.term, self.crc)
+        return Snapshot(self._disk, self._file, name, self.index, self.term, self.crc, self.voters)
 
     def discard(self) -> None:
         """Delete the snapshot file, because the state machine could not load it."""
@@ -96,10 +105,24 @@ class _Reader:
 
 
 def read_chunks(file: ReadFile, name: str) -> Iterator[bytes]:
-    """Yield the verified chunks of a snapshot file. Raise SnapshotDamaged if a chunk is corrupt or missing."""
+    """Yield the state machine's chunks from a snapshot file. Raise SnapshotDamaged if one is corrupt or missing."""
+    _, chunks = _contents(file, name)
+    yield from chunks
+
+
+def _contents(file: ReadFile, name: str) -> tuple[VoterList | None, Iterator[bytes]]:
+    """Return the voter list of a snapshot file, if it has one, and an iterator over the chunks after it."""
     reader = _Reader(file)
-    reader.take(_BEGIN_BYTES)
-    left = file.size - _BEGIN_BYTES - _END_BYTES
+    has_voters = reader.take(_BEGIN_BYTES).startswith(MAGIC_WITH_VOTERS)
+    chunks = _verified_chunks(reader, file.size, name)
+    try:
+        return VoterList.decode(next(chunks, b"")) if has_voters else None, chunks
+    except ValueError as error:
+        raise SnapshotDamaged(f"{name}: {error}") from error
+
+
+def _verified_chunks(reader: _Reader, file_bytes: int, name: str) -> Iterator[bytes]:
+    left = file_bytes - _BEGIN_BYTES - _END_BYTES
     while True:
         head = reader.take(_CHUNK.size)
         if len(head) < _CHUNK.size:
@@ -118,16 +141,19 @@ def read_chunks(file: ReadFile, name: str) -> Iterator[bytes]:
         raise SnapshotDamaged(f"{name}: unexpected data after the last chunk")
 
 
-def _verify(file: ReadFile, name: str) -> tuple[int, int, int, int]:
-    """Verify a snapshot file and return its group, index, term and CRC. Raise SnapshotDamaged if it is invalid."""
+def _verify(file: ReadFile, name: str) -> tuple[int, int, int, int, VoterList | None]:
+    """Verify a snapshot file and return its group, index, term, CRC and voters. Raise SnapshotDamaged if it is
+    invalid."""
     if file.size < _BEGIN_BYTES + _END_BYTES:
         raise SnapshotDamaged(f"{name}: the file is too short for a snapshot ({file.size} bytes)")
     begin = file.read(0, _BEGIN_BYTES)
     header = begin[: _HEADER.size]
     if begin[_HEADER.size :] != _CRC.pack(zlib.crc32(header)) or header[:6] != MAGIC[:6]:
         raise SnapshotDamaged(f"{name}: not a snapshot, or its header is corrupt")
-    if header[:8] != MAGIC:
-        raise SnapshotDamaged(f"{name}: written by another release ({header[:8]!r}, this release reads {MAGIC!r})")
+    if header[:8] not in (MAGIC, MAGIC_WITH_VOTERS):
+        raise SnapshotDamaged(
+            f"{name}: written by another release ({header[:8]!r}, this release reads up to {MAGIC_WITH_VOTERS!r})"
+        )
     _, group, index, term = _HEADER.unpack(header)
     crc = 0
     body_bytes = file.size - _CRC.size
@@ -135,9 +161,10 @@ def _verify(file: ReadFile, name: str) -> tuple[int, int, int, int]:
         crc = zlib.crc32(file.read(offset, min(_READ_BYTES, body_bytes - offset)), crc)
     if file.read(body_bytes, _CRC.size) != _CRC.pack(crc):
         raise SnapshotDamaged(f"{name}: the file checksum is wrong")
-    for _ in read_chunks(file, name):
+    voters, chunks = _contents(file, name)
+    for _ in chunks:
         pass
-    return group, index, term, crc
+    return group, index, term, crc, voters
 
 
 class _Draft:
@@ -203,13 +230,16 @@ class _Draft:
 class SnapshotWriter:
     """Writes a snapshot of this replica's own state. After DiskFull or DiskError, the snapshot is aborted."""
 
-    def __init__(self, store: SnapshotStore, draft: _Draft, index: int, term: int) -> None:
+    def __init__(self, store: SnapshotStore, draft: _Draft, index: int, term: int, voters: VoterList | None) -> None:
         self._store = store
         self._draft = draft
         self._index = index
         self._term = term
-        header = _HEADER.pack(MAGIC, store.group, index, term)
+        self._voters = voters
+        header = _HEADER.pack(MAGIC if voters is None else MAGIC_WITH_VOTERS, store.group, index, term)
         draft.write(header + _CRC.pack(zlib.crc32(header)))
+        if voters is not None:
+            self.write(voters.encode())
 
     def write(self, chunk: bytes) -> None:
         """Append a chunk. Raise ValueError if it exceeds 64 MiB; a state machine must export smaller chunks."""
@@ -228,7 +258,7 @@ class SnapshotWriter:
         draft.seal()
         draft.publish()
         self._store.remove_older(self._index)
-        return Snapshot(draft.disk, draft.disk.open(draft.name), draft.name, self._index, self._term, crc)
+        return Snapshot(draft.disk, draft.disk.open(draft.name), draft.name, self._index, self._term, crc, self._voters)
 
     def abort(self) -> None:
         self._draft.abort()
@@ -277,16 +307,24 @@ class SnapshotStore:
             if name.endswith(TEMPORARY_SUFFIX) and self._index_of(name.removesuffix(TEMPORARY_SUFFIX)) is not None:
                 disk.remove(name)
 
-    def begin(self, index: int, term: int) -> SnapshotWriter:
-        """Start a new snapshot. Only one writer may exist at a time, but it may be used from another thread."""
-        return SnapshotWriter(self, _Draft(self._disk, _name(self.group, index)), index, term)
+    def begin(self, index: int, term: int, voters: VoterList | None = None) -> SnapshotWriter:
+        """Start a new snapshot. Only one writer may exist at a time, but it may be used from another thread.
+
+        `voters` is the list of the newest CONFIG entry up to `index`, or None if the group has had no such entry.
+        """
+        return SnapshotWriter(self, _Draft(self._disk, _name(self.group, index)), index, term, voters)
 
     def receive(self, index: int, term: int, size: int, crc: int) -> SnapshotReceiver:
         """Start receiving a snapshot from the leader, which has announced its `size` and `crc`."""
         return SnapshotReceiver(self, _Draft(self._disk, _name(self.group, index)), (index, term, size, crc))
 
-    def latest(self) -> Snapshot | None:
-        """Return the newest valid snapshot, or None. Raise SnapshotDamaged if snapshots exist but none is valid."""
+    def latest(self, tombstone: Tombstone | None = None) -> Snapshot | None:
+        """Return the newest valid snapshot, or None. Raise SnapshotDamaged if snapshots exist but none is valid.
+
+        `tombstone` is the group's tombstone in the journal. A snapshot that it does not admit belongs to the deleted
+        replica, and is left from a crash during the deletion. It is deleted now. A snapshot that it admits is valid
+        state: the node may have received and acknowledged it before the journal recorded that.
+        """
         damage: SnapshotDamaged | None = None
         for index, name in sorted(self._files(), reverse=True):
             try:
@@ -296,7 +334,11 @@ class SnapshotStore:
             except SnapshotDamaged as error:
                 damage = damage or error
             else:
-                return snapshot
+                if tombstone is None or tombstone.admits(snapshot.index, snapshot.term):
+                    return snapshot
+                if damage is None:
+                    self.remove_all()
+                break
         if damage is not None:
             raise SnapshotDamaged(
                 f"{damage}; no other snapshot is valid: replace this node as if its disk had been lost"
@@ -306,15 +348,21 @@ class SnapshotStore:
     def verify(self, name: str) -> Snapshot:
         """Read and verify a whole snapshot file. Raise SnapshotDamaged if it is invalid."""
         file = self._disk.open(name)
-        group, index, term, crc = _verify(file, name)
+        group, index, term, crc, voters = _verify(file, name)
         if group != self.group:
             raise SnapshotDamaged(f"{name}: is a snapshot of group {group}, not {self.group}")
-        return Snapshot(self._disk, file, name, index, term, crc)
+        return Snapshot(self._disk, file, name, index, term, crc, voters)
 
     def remove_older(self, index: int) -> None:
         for older, name in self._files():
             if older < index:
                 self._disk.remove(name)
+
+    def remove_all(self) -> None:
+        """Delete the snapshots of a deleted replica. Its tombstone must be durable."""
+        for _, name in self._files():
+            self._disk.remove(name)
+        self._disk.sync_directory()
 
     def _files(self) -> list[tuple[int, str]]:
         return [(index, name) for name in self._disk.names() if (index := self._index_of(name)) is not None]

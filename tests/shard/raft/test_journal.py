@@ -16,7 +16,7 @@ from hypothesis import strategies as st
 
 from holdfast_shard.raft import segments as files
 from holdfast_shard.raft.disk import AHEAD_BYTES, Disk, DiskError, DiskFull, RealDisk
-from holdfast_shard.raft.journal import Journal, JournalDamaged, JournalFailed, JournalFull, RecoveredGroup
+from holdfast_shard.raft.journal import Journal, JournalDamaged, JournalFailed, JournalFull, RecoveredGroup, Tombstone
 from holdfast_shard.raft.segments import ENTRY, HEADER, UNTOLD, highest_mark
 from tests.shard.raft.journal_bugs import BUGS
 from tests.simulation.disk import SimAppendFile, SimDisk
@@ -62,6 +62,7 @@ class GroupModel:
     last: int = 0
     entries: tuple[Entry, ...] = ()
     """The entries after `released`."""
+    tombstone: Tombstone | None = None
 
 
 @dataclass
@@ -95,6 +96,7 @@ class Schedule:
         actions: list[tuple[int, Callable[[], None]]] = [
             (30, self.entry), (3, self.truncate), (4, self.vote), (2, self.start), (6, self.release),
             (12, self.flush), (3, self.sync_alone), (12, self.sync), (1, self.mark), (1, self.restart),
+            (1, self.delete),
         ]  # fmt: skip
         weights, functions = [weight for weight, _ in actions], [function for _, function in actions]
         for _ in range(steps):
@@ -111,6 +113,8 @@ class Schedule:
 
     def entry(self) -> None:
         group, old = self.pick()
+        if old.tombstone is not None:
+            return
         index = old.last + 1 if old.last else self.rng.choice((1, 2, 50))
         payload = self.rng.randbytes(self.rng.randint(0, self.entry_bytes_max))
         self.journal.append_entry(group, index, old.term, payload)
@@ -144,7 +148,15 @@ class Schedule:
         self.journal.append_start(group, index, term)
         entries = tuple(entry for entry in old.entries if entry[0] > index) if held == term else ()
         last = old.last if held == term else index
-        self.became(group, replace(old, released=index, last=last, entries=entries))
+        self.became(group, replace(old, released=index, last=last, entries=entries, tombstone=None))
+
+    def delete(self) -> None:
+        group, old = self.pick()
+        term = old.entries[-1][1] if old.entries else old.term if old.last else 0
+        self.journal.append_tombstone(group, old.last, term)
+        model = GroupModel(old.term, old.voted_for, tombstone=old.tombstone or Tombstone(old.last, term))
+        self.became(group, model)
+        assert self.journal.stored(group) == RecoveredGroup(old.term, old.voted_for, tombstone=model.tombstone)
 
     def release(self) -> None:
         group, old = self.pick()
@@ -192,6 +204,7 @@ class Schedule:
             assert (found.term, found.voted_for) == (model.term, model.voted_for)
             assert tuple(found.entries) == model.entries
             assert found.released == model.released
+            assert found.tombstone == model.tombstone
 
 
 @settings(max_examples=250, deadline=None)
@@ -349,9 +362,9 @@ def test_missing_segment_is_detected(lost: int) -> None:
 
 def test_unsupported_journal_version_is_reported_as_version_error() -> None:
     disk = SimDisk()
-    with mock.patch.object(files, "_VERSION", 2):
+    with mock.patch.object(files, "_VERSION", 3):
         written(disk)
-    with pytest.raises(DiskError, match="journal version 2 is not supported; this release reads version 1"):
+    with pytest.raises(DiskError, match="journal version 3 is not supported; this release reads versions 1 and 2"):
         Journal.open(disk)
 
 
