@@ -1,4 +1,4 @@
-"""Changes to tenants and keys as the meta group applies them, and the audit records that they produce.
+"""Changes to tenants, keys and the cluster as the meta group applies them, and the audit records that they produce.
 
 The meta group validates each change, including the actor's permissions, against its current state, so a router with
 stale state cannot let an invalid change through. Salts, secrets and wall-clock times are generated beforehand and
@@ -101,9 +101,19 @@ class Note(Struct, frozen=True, tag="note", forbid_unknown_fields=True):
     """The state of the lock or session just before the action."""
 
 
-Action = (
+class SetCluster(Struct, frozen=True, tag="cluster.set", forbid_unknown_fields=True):
+    """Change what the controller works towards. Fields that are None keep their values."""
+
+    replicas: int | None = None
+    """The number of replicas of each lock group: 1, 3 or 5."""
+
+
+TenancyAction = (
     CreateTenant | SetTenant | SuspendTenant | ResumeTenant | DeleteTenant | CreateKey | RotateKey | RevokeKey | Note
 )
+ClusterAction = SetCluster
+"""The changes to the layout of the cluster. They require level 5 and the operator's key."""
+Action = TenancyAction | ClusterAction
 
 
 class Change(Struct, array_like=True, frozen=True, forbid_unknown_fields=True):
@@ -117,6 +127,12 @@ class Change(Struct, array_like=True, frozen=True, forbid_unknown_fields=True):
     action: Action
     expected: int = 0
     """The tenant version that the caller expects, or 0 to skip the check."""
+
+
+class _TenancyChange(Change, frozen=True):
+    """A change below level 5, where a change to the cluster must be as unreadable as it is for earlier releases."""
+
+    action: TenancyAction
 
 
 class Changed(Struct, array_like=True, frozen=True):
@@ -189,6 +205,7 @@ class AuditPage(Struct, array_like=True, frozen=True):
 
 
 decode_change = decoder(Change)
+decode_tenancy_change = decoder(_TenancyChange)
 decode_audit_filter = decoder(AuditFilter)
 
 

@@ -56,6 +56,8 @@ class Kind(enum.IntEnum):
     """Atomically record that the work under a hold is done and release the hold (level 5 and up)."""
     SEAL = 23
     """Assign an incarnation to a session's lease in this group. Later operations must include it (level 5 and up)."""
+    ARRANGE = 24
+    """Record the controller's changes to the layout of the cluster (meta group only, level 5 and up)."""
     GET = 32
     CHECK = 33
     LIST = 34

@@ -1,7 +1,7 @@
 """The state machine of the meta group.
 
-It stores the cluster record that routers watch (group members, the slot table, tenants and API keys), the quota share
-of each group, and the usage of each key.
+It stores the cluster record that routers watch (group members, the slot table, tenants and API keys), the layout of the
+cluster, the quota share of each group, and the usage of each key.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from typing import Any, Final
 
 import msgspec
 
-from holdfast.protocol.changes import Changed, decode_audit_filter, decode_change
+from holdfast.protocol.changes import Changed, decode_audit_filter, decode_change, decode_tenancy_change
 from holdfast.protocol.errors import Code
 from holdfast.protocol.frames import (
     UNREADABLE,
@@ -27,6 +27,7 @@ from holdfast.protocol.frames import (
     decoder,
     encode,
 )
+from holdfast.protocol.layout import Layout
 from holdfast.protocol.levels import COORDINATING, HARDENED, NEWEST, REVOKING
 from holdfast.protocol.limits import CHANGE_BYTES_MAX
 from holdfast.protocol.messages import MetaRecord, NodeRecord, decode_meta
@@ -36,6 +37,7 @@ from holdfast.protocol.usage import TENANTS_PER_READ_MAX, WITH_KEYS, decode_full
 from .audit import ALL
 from .base import BaseMachine, ReadBudget, all_answered, whole
 from .key_use import KeyUse
+from .layout import LayoutState, decode_arrangement
 from .quota_shares import QuotaShares, ShareRow, decode_report, decode_share_rows
 from .records import MetaHead
 from .snapshot import check_level, check_version
@@ -67,6 +69,7 @@ class MetaMachine(BaseMachine):
         self.tenancy = Tenancy(record.tenants, level, python)
         self.quota_shares = QuotaShares(*_shared_out(record, self.tenancy))
         self._key_use = KeyUse()
+        self._layout = LayoutState(record)
 
     @property
     def version(self) -> int:
@@ -76,6 +79,11 @@ class MetaMachine(BaseMachine):
     @property
     def nodes(self) -> tuple[NodeRecord, ...]:
         return self._record.nodes
+
+    @property
+    def layout(self) -> Layout:
+        """The current layout. Each change to it also increases :attr:`version`."""
+        return self._layout.current
 
     @property
     def record(self) -> MetaRecord:
@@ -124,6 +132,8 @@ class MetaMachine(BaseMachine):
                 statuses.append(self._report(batch.options.get(at, _PLAIN).change))
             elif kind == Kind.METER and self.level >= COORDINATING:
                 statuses.append(self._meter(batch.options.get(at, _PLAIN).change))
+            elif kind == Kind.ARRANGE and self.level >= HARDENED:
+                statuses.append(self._arrange(batch.options.get(at, _PLAIN).change))
             else:
                 statuses.append(Status.INVALID)
         return Answers(bytes(statuses), [0] * len(statuses), [0] * len(statuses), details)
@@ -144,13 +154,13 @@ class MetaMachine(BaseMachine):
         if len(encoded) > CHANGE_BYTES_MAX:
             return Changed(0, 0, int(Code.TOO_LARGE), f"a change has at most {CHANGE_BYTES_MAX} bytes")
         try:
-            change = decode_change(encoded)
+            change = decode_change(encoded) if self.level >= HARDENED else decode_tenancy_change(encoded)
         except UNREADABLE as error:
             # The response is part of the digest, and the wording of the error depends on the msgspec version.
             message = "the change cannot be decoded" if self.level >= HARDENED else f"this is no change: {error}"
             return Changed(0, 0, int(Code.BAD_MESSAGE), message)
         version = self._record.version + 1
-        answer, touched = self.tenancy.change(change, version)
+        answer, touched = self.tenancy.change(change, version, self._layout)
         if touched:
             self._record = replace(self._record, version=version)
             tenant = self.tenancy.tenants.get(answer.tenant)
@@ -160,6 +170,16 @@ class MetaMachine(BaseMachine):
             elif tenant.number != OPERATOR:
                 self.quota_shares.set_quotas(tenant.number, tenant.quotas)
         return answer
+
+    def _arrange(self, encoded: bytes) -> int:
+        try:
+            arrangement = decode_arrangement(encoded)
+        except UNREADABLE:
+            return Status.INVALID
+        status = self._layout.arrange(arrangement, self.version + 1)
+        if self.layout.version > self.version:
+            self._record = self._layout.applied_to(self._record)
+        return status
 
     def _report(self, encoded: bytes) -> int:
         try:
@@ -213,12 +233,14 @@ class MetaMachine(BaseMachine):
         head: tuple[Any, ...] = (SNAPSHOT_VERSION_OF_LEVEL_1, *known)
         if self.level >= REVOKING:
             head = (SNAPSHOT_VERSION, *known, self.level, self.stamp)
-        key_use = self._key_use_rows()
-        if key_use:
+        layout, key_use = self._layout.rows(), self._key_use_rows()
+        if layout:
+            head = (*head, len(key_use), len(layout))
+        elif key_use:
             head = (*head, len(key_use))
         shares = self.quota_shares.export()
         parts = [shares[at : at + SHARES_PER_CHUNK] for at in range(0, len(shares), SHARES_PER_CHUNK)]
-        return map(encode, chain([head, self._record, len(parts)], parts, self.tenancy.rows(), key_use))
+        return map(encode, chain([head, self._record, len(parts)], parts, self.tenancy.rows(), layout, key_use))
 
     def _key_use_rows(self) -> list[object]:
         return self._key_use.rows() if self.level >= COORDINATING else []
@@ -237,7 +259,9 @@ class MetaMachine(BaseMachine):
             parts = _decode_count(third)
             shares = [row for chunk in rows[:parts] for row in decode_share_rows(chunk)]
             end = len(rows) - head.key_use_rows
-            tenancy = Tenancy.of(rows[parts:end], head.level, self._python)
+            middle = end - head.layout_rows
+            tenancy = Tenancy.of(rows[parts:middle], head.level, self._python)
+            layout = LayoutState.restored(record, rows[middle:end])
             key_use = KeyUse.restored(rows[end:]) if head.level >= COORDINATING else KeyUse()
             quota_shares = QuotaShares.restored(*_shared_out(record, tenancy), shares)
         except (*UNREADABLE, ValueError, LookupError) as error:
@@ -246,17 +270,18 @@ class MetaMachine(BaseMachine):
         self.digest, self.digest_index = head.digest, head.digest_index
         self.level, self.stamp = head.level, head.stamp
         self._record, self.tenancy, self.quota_shares = record, tenancy, quota_shares
-        self._key_use = key_use
+        self._key_use, self._layout = key_use, layout
 
     def reform(self, record: MetaRecord, shares: Iterable[ShareRow]) -> None:
-        """Replace the cluster record, except for its tenants, and all quota shares. This bypasses the log: a restore
-        uses it to prepare the first snapshot of a new cluster."""
+        """Replace the cluster record, except for its tenants, the layout and all quota shares. This bypasses the
+        log: a restore uses it to prepare the first snapshot of a new cluster."""
         self._record = replace(record, tenants=())
+        self._layout = LayoutState(record)
         self.quota_shares = QuotaShares.restored(*_shared_out(record, self.tenancy), shares)
 
     def rows_digest(self) -> bytes:
         digest = blake2b(encode(self._record), digest_size=16)
-        for row in chain(self.tenancy.rows(), self._key_use_rows()):
+        for row in chain(self.tenancy.rows(), self._layout.rows(), self._key_use_rows()):
             digest.update(encode(row))
         digest.update(encode(self.quota_shares.export()))
         return digest.digest()

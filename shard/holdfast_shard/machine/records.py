@@ -86,3 +86,6 @@ class MetaHead(msgspec.Struct, array_like=True):
     # From level 4 on:
     key_use_rows: int = 0
     """The number of rows with API key usage. These rows are at the end of the snapshot."""
+    # From level 5 on:
+    layout_rows: int = 0
+    """The number of rows with the layout, which precede those with API key usage. It is 0 until the layout changes."""

@@ -20,6 +20,7 @@ from holdfast.protocol.changes import (
     AuditRecord,
     Change,
     Changed,
+    ClusterAction,
     CreateKey,
     CreateTenant,
     DeleteTenant,
@@ -55,6 +56,7 @@ from holdfast.protocol.limits import (
 from holdfast.protocol.tenants import OPERATOR, ApiKey, KeyRole, Quotas, Tenant, TenantState
 
 from .audit import Audit, Kept, Retention, View, view_of, view_of_key
+from .layout import LayoutState
 from .text_rules import TextRules, quoted
 
 _ID: Final = re.compile(r"[a-z0-9][a-z0-9-]*")
@@ -216,11 +218,11 @@ class Tenancy:
 
     # Applying changes.
 
-    def change(self, change: Change, version: int) -> tuple[Changed, bool]:
-        """Apply a change exactly once. Return the response and whether any tenant changed.
+    def change(self, change: Change, version: int, layout: LayoutState) -> tuple[Changed, bool]:
+        """Apply a change exactly once. Return the response and whether any tenant or the layout changed.
 
-        If a tenant changed, the cluster record gets this ``version``. Rejections are remembered too, so that a delayed
-        duplicate of a rejected change does not take effect.
+        If so, the cluster record gets this ``version``. Rejections are remembered too, so that a delayed duplicate of a
+        rejected change does not take effect.
         """
         if len(change.id) != CHANGE_ID_BYTES:
             return Changed(0, 0, int(Code.INVALID), f"a change id has {CHANGE_ID_BYTES} bytes"), False
@@ -230,7 +232,7 @@ class Tenancy:
         self._touched_any = False
         actor = self._actor_of(change)
         try:
-            number = self._make(change, version)
+            number = self._make(change, version, layout)
             reached = self._reached(number, version)
             under = change.action.under if isinstance(change.action, Note) else {}
             answer = Changed(reached, number, key=_key_made(change.action), under=under)
@@ -264,13 +266,17 @@ class Tenancy:
         if dropped is not None:
             del self._answers[dropped]
 
-    def _make(self, change: Change, version: int) -> int:
+    def _make(self, change: Change, version: int, layout: LayoutState) -> int:
         """Apply a change and return the number of the affected tenant. All checks run before any state is modified."""
         action = change.action
         number = self._subject(change)
         home = self._by_key.get(change.key, -1)
         home_id = self.tenants[home].id if home in self.tenants else ""
         context = _Context(change, version, self._authorize(change, number), home, home_id)
+        if isinstance(action, ClusterAction):
+            self._record(context, number, *layout.change(action, version))
+            self._touched_any = layout.current.version == version
+            return number
         tenant = self.tenants.get(number)
         if tenant is not None and change.expected not in (0, tenant.version):
             raise Conflict(f"tenant {tenant.id} has changed since: its version is {tenant.version}")
@@ -284,6 +290,8 @@ class Tenancy:
             return self.next_number
         if isinstance(action, Note):
             return action.tenant
+        if isinstance(action, ClusterAction):
+            return OPERATOR
         if isinstance(action, RotateKey | RevokeKey):
             key = action.old if isinstance(action, RotateKey) else action.key
             number = self._by_key.get(key)

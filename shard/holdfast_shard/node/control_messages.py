@@ -8,7 +8,16 @@ import msgspec
 
 from holdfast.protocol.frames import decoder
 
-Reason = Literal["balance", "slow"]
+Reason = Literal["balance", "slow", "membership"]
+
+
+class VoterList(msgspec.Struct, frozen=True):
+    """The contents and the log index of a CONFIG entry. The genesis has index 0 and version 0."""
+
+    voters: tuple[int, ...]
+    index: int
+    version: int
+    """The version of the layout on which the entry was planned."""
 
 
 class ReplicaReport(msgspec.Struct, frozen=True):
@@ -21,6 +30,12 @@ class ReplicaReport(msgspec.Struct, frozen=True):
     """Whether the replica is the leader and serves requests."""
     streaming: tuple[int, ...] = ()
     """The followers whose logs match this leader's, so that they need neither a probe nor a snapshot."""
+    config_index: int = 0
+    """The index of the newest CONFIG entry in the log, which may not be committed."""
+    committed: VoterList | None = None
+    """The newest CONFIG entry that is committed and on this node's disk, or None if the replica has no state."""
+    learners: dict[int, bool] = {}
+    """For each learner of this leader, whether it has caught up."""
 
 
 class NodeReport(msgspec.Struct, frozen=True):
@@ -34,7 +49,9 @@ class NodeReport(msgspec.Struct, frozen=True):
     late_s: float | None = None
     """The same for the lateness of the event loop."""
     keeps_leaders: bool = False
-    """Whether the node takes no part in transfers."""
+    """Whether the node takes no part in transfers for balance or because of a slow node."""
+    layout_version: int = 0
+    """The version of the layout that the node has synced to disk and acted on."""
 
 
 class Transfer(msgspec.Struct, frozen=True):
@@ -45,6 +62,16 @@ class Transfer(msgspec.Struct, frozen=True):
     source: int
     target: int
     reason: Reason
+
+
+class Configure(msgspec.Struct, frozen=True):
+    """The step in which the leader of a group appends a CONFIG entry, if its newest one is at ``present_index``."""
+
+    group: int
+    present_index: int
+    voters: tuple[int, ...]
+    version: int
+    """The version of the layout on which the step was planned."""
 
 
 class History(msgspec.Struct, frozen=True):
@@ -66,6 +93,9 @@ class Steps(msgspec.Struct, frozen=True):
     """A change that the controller cannot make yet, and the reason."""
     history: History = History()
     """The history, including this round."""
+    learners: dict[int, tuple[int, ...]] = {}
+    """The learners that the leader of each of these groups should have from now on. Other groups keep theirs."""
+    configures: tuple[Configure, ...] = ()
 
 
 decode_node_report: Final = decoder(NodeReport)

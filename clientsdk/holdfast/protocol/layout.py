@@ -1,0 +1,102 @@
+"""The layout of a cluster: its nodes, the replicas of each group, and what the operator wants (level 5 and later).
+
+The meta group stores the layout, and nodes pass it on to each other and to routers. It contains no secret.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Annotated, Final, Literal
+
+from msgspec import Meta, Struct
+
+from .cluster import Waiting
+from .frames import decoder
+from .messages import GroupRecord, NodeRecord
+
+REPLICA_COUNTS: Final = (1, 3, 5)
+"""The numbers of replicas that a group may have. An even number adds cost but no safety."""
+
+Number = Annotated[int, Meta(ge=0, lt=1 << 62)]
+NodeState = Literal["joining", "active", "leaving"]
+
+
+class NodeLayout(Struct, frozen=True):
+    node: Number
+    identity: str
+    state: NodeState = "active"
+
+
+class GroupLayout(Struct, frozen=True):
+    """The replicas of one group. No node appears in more than one of the three collections."""
+
+    group: Number
+    voters: tuple[Number, ...]
+    """The voters in the group's last recorded CONFIG entry, in ascending order. The group may have a newer entry."""
+    index: Number = 0
+    """The log index of that entry, or 0 for the genesis."""
+    newcomers: dict[Number, Number] = {}
+    """The nodes that should become voters, each with the first version of the layout that says so."""
+    withdrawing: dict[Number, Number] = {}
+    """The former newcomers that are no longer wanted, each with the first version of the layout that says so.
+
+    They keep their replicas, because a late command can still make them voters.
+    """
+
+    def includes(self, node: int) -> bool:
+        """Return whether the node should have a replica of this group."""
+        return node in self.voters or node in self.newcomers or node in self.withdrawing
+
+
+class Layout(Struct, frozen=True):
+    version: Number
+    """The version of the meta record in which the layout last changed, or 0 for the genesis."""
+    replicas: Number
+    """The number of voters that each lock group should have."""
+    nodes: tuple[NodeLayout, ...]
+    groups: tuple[GroupLayout, ...]
+    """All groups in ascending order, beginning with the meta group."""
+
+    def node(self, number: int) -> NodeLayout | None:
+        return next((each for each in self.nodes if each.node == number), None)
+
+    def group(self, number: int) -> GroupLayout | None:
+        return next((each for each in self.groups if each.group == number), None)
+
+    def groups_of(self, node: int) -> list[int]:
+        """Return the groups of which the node should have a replica."""
+        return [each.group for each in self.groups if each.includes(node)]
+
+
+def genesis_layout(nodes: Sequence[NodeRecord], groups: Sequence[GroupRecord]) -> Layout:
+    """Return the layout of a cluster that has not changed since it was formed with these nodes and groups."""
+    ordered = sorted(groups, key=lambda each: each.group)
+    return Layout(
+        0,
+        max((len(each.members) for each in ordered[1:]), default=1),
+        tuple(NodeLayout(each.node, each.identity) for each in nodes),
+        tuple(GroupLayout(each.group, tuple(sorted(each.members))) for each in ordered),
+    )
+
+
+class ControllerView(Struct, frozen=True):
+    """The state of the cluster in the controller's last round. The meta group's leader includes it in its status."""
+
+    layout: Layout
+    record_version: int
+    """The version of the meta record. The view reflects all changes up to that version."""
+    level: int
+    """The level of the meta group."""
+    up: tuple[int, ...]
+    """The nodes that respond to the controller."""
+    slow: tuple[int, ...]
+    leaders: dict[int, int]
+    """The leader of each group that has one."""
+    waiting: tuple[Waiting, ...]
+    """One item for each group whose replicas are not as wanted."""
+    settled: bool
+    """Whether nothing remains to be changed."""
+    warnings: tuple[str, ...] = ()
+
+
+decode_layout: Final = decoder(Layout)
