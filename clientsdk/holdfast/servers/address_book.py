@@ -14,6 +14,7 @@ import msgspec
 
 from holdfast.protocol.errors import WrongCluster
 from holdfast.protocol.frames import decoder
+from holdfast.protocol.layout import Layout
 from holdfast.protocol.messages import Welcome
 
 VERSION_MAX: Final = 1 << 62
@@ -28,27 +29,31 @@ class Reported(msgspec.Struct, frozen=True):
 
 
 class Addresses(msgspec.Struct, frozen=True):
-    """The addresses that a server knows, by node. This is the body of MEMBERS."""
+    """The addresses that a server knows, by node, and the newest layout that it knows. This is the body of MEMBERS."""
 
     reported: dict[int, Reported] = {}
     logged: dict[int, str] = {}
     """The addresses in the meta group's record."""
     logged_version: Version = 0
     """The version of that record, or 0 for the addresses in the formation."""
+    layout: Layout | None = None
+    """None stands for the genesis, which the formation describes."""
 
 
 decode_addresses = decoder(Addresses)
 
 
 class AddressBook:
-    """The newest known address of each node.
+    """The newest known address of each node, and the newest known layout.
 
-    ``on_change`` is called when an address or a report has changed. It receives the nodes for which :meth:`address_of`
-    now returns another address, which may be none.
+    ``on_change`` is called when an address, a report or the layout has changed. It receives the nodes for which
+    :meth:`address_of` now returns another address, which may be none.
     """
 
     def __init__(self, on_change: Callable[[list[int]], None]) -> None:
         self._on_change = on_change
+        self.layout: Layout | None = None
+        """The newest known layout, or None if only the genesis is known."""
         self._reported: dict[int, Reported] = {}
         self._logged: dict[int, str] = {}
         self._logged_version = -1
@@ -63,7 +68,7 @@ class AddressBook:
 
     @property
     def addresses(self) -> Addresses:
-        return Addresses(dict(self._reported), dict(self._logged), max(self._logged_version, 0))
+        return Addresses(dict(self._reported), dict(self._logged), max(self._logged_version, 0), self.layout)
 
     @property
     def current(self) -> dict[int, str]:
@@ -80,6 +85,8 @@ class AddressBook:
     def merge(self, news: Addresses) -> None:
         """Adopt every part of ``news`` that is newer than what is known."""
         is_changed = False
+        if news.layout is not None and news.layout.version > (self.layout.version if self.layout else 0):
+            self.layout, is_changed = news.layout, True
         if news.logged and news.logged_version > self._logged_version:
             self._logged_version = news.logged_version
             for node, address in news.logged.items():
@@ -103,7 +110,7 @@ class AddressBook:
         reported = dict(news.reported)
         if sender in reported:
             reported[sender] = Reported(reported[sender].address, 0)
-        self.merge(Addresses(reported, news.logged, news.logged_version))
+        self.merge(msgspec.structs.replace(news, reported=reported))
 
     def _is_newer(self, node: int, report: Reported) -> bool:
         known = self._reported.get(node)

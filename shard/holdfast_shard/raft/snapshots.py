@@ -46,6 +46,11 @@ def _name(group: int, index: int) -> str:
     return f"snapshot-{group}-{index:016x}.snap"
 
 
+def groups_with_snapshots(disk: Disk) -> set[int]:
+    """Return the groups that have a complete snapshot file in the directory."""
+    return {int(found[1]) for found in map(_NAME.fullmatch, disk.names()) if found}
+
+
 class Snapshot:
     """A verified snapshot of the state after the entry (index, term). It stays readable after a newer one replaces
     it."""
