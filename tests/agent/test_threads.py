@@ -252,7 +252,7 @@ def test_lock_is_released_through_next_agent(agent: RunningAgent, operator: hold
 
 
 def test_release_is_retried_until_paused_agent_resumes(agent: RunningAgent, operator: holdfast.sync.Client) -> None:
-    with holdfast.sync.connect(url_of(agent), agent.key, timeout=0.2) as client:
+    with holdfast.sync.connect(url_of(agent), agent.key, timeout=1.0) as client:
         lock = client.lock("jobs/16")
         lock.acquire()
         agent.process.send_signal(signal.SIGSTOP)

@@ -8,14 +8,16 @@ import pytest
 
 import holdfast
 from tests.sdk.service import KEY, Service
+from tests.support.steady_clock import steady_clocks
 
 
 @pytest.fixture
 async def service() -> AsyncIterator[Service]:
-    service = Service()
-    await service.start()
-    yield service
-    await service.stop()
+    with steady_clocks():
+        service = Service()
+        await service.start()
+        yield service
+        await service.stop()
 
 
 @pytest.fixture
