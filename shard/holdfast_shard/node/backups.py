@@ -93,8 +93,8 @@ class SnapshotServer:
 
     def _new_snapshot(self, opened: _Opened) -> Snapshot | None:
         """Return a snapshot that is recent enough, or return None and start one as soon as that is possible."""
-        replica = self._engine.host.replicas[opened.group]
-        if replica.term != opened.term or not replica.ready:
+        replica = self._engine.host.replicas.get(opened.group)
+        if replica is None or replica.term != opened.term or not replica.ready:
             raise Unavailable(f"node {self._node} no longer leads group {opened.group}")
         compaction = replica.compaction
         if compaction.snapshot is not None and compaction.snapshot.index >= opened.index:
