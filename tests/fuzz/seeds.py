@@ -18,8 +18,9 @@ from holdfast_router.operations.signed_text import SESSION, Cursor, SessionKey
 from holdfast_shard.machine import LockMachine, MetaMachine, build_entry
 from holdfast_shard.raft import messages as peers
 from holdfast_shard.raft.journal import Journal
-from holdfast_shard.raft.segments import GroupSummary, encode_checkpoint
+from holdfast_shard.raft.segments import GroupSummary, Tombstone, encode_checkpoint
 from holdfast_shard.raft.snapshots import SnapshotStore
+from holdfast_shard.raft.voters import VoterList
 from tests.fuzz.targets import META, in_pieces
 from tests.fuzz.targets_of_fronts import SIGNER
 from tests.shard.machine.driver import Cluster, Op, frame, section
@@ -76,9 +77,9 @@ def _journal() -> bytes:
     return disk.read(disk.names()[0])
 
 
-def _snapshot() -> bytes:
+def _snapshot(voters: VoterList | None = None) -> bytes:
     disk = SimDisk()
-    writer = SnapshotStore(disk, 1).begin(1, 1)
+    writer = SnapshotStore(disk, 1).begin(1, 1, voters)
     writer.write(b"chunk")
     writer.finish()
     return disk.read(disk.names()[0])
@@ -145,9 +146,12 @@ def seeds() -> dict[str, list[bytes]]:
         ],
         "snapshot_rows": [in_pieces(list(_machine().export()))],
         "meta_rows": [in_pieces(list(MetaMachine(META).export()))],
-        "snapshot_file": [_snapshot(), _snapshot()[:-4]],
+        "snapshot_file": [_snapshot(), _snapshot()[:-4], _snapshot(VoterList((1, 2), 1, 1))[:-4]],
         "peer_bundle": [peers.encode(peers.Bundle(1, 0, 1, beat))],
-        "checkpoint": [encode_checkpoint([GroupSummary(1, 1, None, 0, 3)])],
+        "checkpoint": [
+            encode_checkpoint([GroupSummary(1, 1, None, 0, 3)]),
+            encode_checkpoint([GroupSummary(1, 1, 2, 0, 0, Tombstone(3, 1))]),
+        ],
         "journal": [_journal(), in_pieces([b"", b"\x03\x01\x02\x01", b"\x01\x01\x01\x01payload", b"\x02\x01\x01\x01"])],
     }
     for vector in vectors():

@@ -215,7 +215,7 @@ def journal(data: bytes) -> None:
 
 def _records(data: bytes) -> Iterator[bytes]:
     """Yield valid records whose kinds, groups, indices and payloads are taken from the bytes. Index 0 is not used."""
-    kinds = [b"HFRS", b"HFRE", b"HFRT", b"HFRV", b"HFRB", b"HFRR", b"HFRC", b"HFRM", b"HFR?"]
+    kinds = [b"HFRS", b"HFRE", b"HFRT", b"HFRV", b"HFRB", b"HFRR", b"HFRC", b"HFRM", b"HFR?", b"HFRD"]
     at = 0
     for number, piece in enumerate(_pieces(data), start=1):
         kind, group, index, term = (piece + bytes(4))[:4]

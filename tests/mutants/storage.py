@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 from holdfast_shard.raft import segments, snapshots
 from holdfast_shard.raft.disk import DiskError
 from holdfast_shard.raft.journal import Journal, JournalFailed
-from holdfast_shard.raft.segments import KEPT, START, GroupLog
+from holdfast_shard.raft.segments import KEPT, START, GroupLog, GroupSummary, Tombstone
 from holdfast_shard.raft.snapshots import Snapshot, SnapshotReceiver, SnapshotStore, SnapshotWriter
 from holdfast_shard.raft.voters import VoterList
 from tests.shard.raft.journal_bugs import BUGS
@@ -14,6 +16,7 @@ from .mutant import Mutant, Promise, Selection, Simulation, patch
 
 _JOURNAL = Selection(("tests/shard/raft/test_journal.py",))
 _SNAPSHOTS = Selection(("tests/shard/raft/test_snapshots.py",))
+_TOMBSTONES = Selection(("tests/shard/raft/test_tombstones.py",))
 _RECOVERY = Selection(("tests/shard/raft/test_recovery.py", "tests/shard/raft/test_random_schedules.py"))
 
 
@@ -89,6 +92,31 @@ def _believes_every_file(self: SnapshotStore, name: str) -> Snapshot:
 _BEGIN = SnapshotStore.begin
 
 
+# Tombstones.
+
+
+def _forgets_the_vote(self: GroupLog, tombstone: Tombstone) -> None:
+    _DELETE(self, tombstone)
+    self.voted_for = None
+
+
+def _summary_without_tombstone(self: GroupLog, group: int) -> GroupSummary:
+    return replace(_SUMMARY(self, group), tombstone=None)
+
+
+def _overwrites_the_tombstone(self: Journal, group: int, index: int, term: int) -> int:
+    self._groups.get(group, GroupLog()).tombstone = None
+    return _APPEND_TOMBSTONE(self, group, index, term)
+
+
+def _no_snapshot_beside_a_tombstone(self: SnapshotStore, tombstone: Tombstone | None = None) -> Snapshot | None:
+    return None if tombstone else _LATEST(self)
+
+
+_DELETE, _SUMMARY = GroupLog.delete, GroupLog.summary
+_APPEND_TOMBSTONE, _LATEST = Journal.append_tombstone, SnapshotStore.latest
+
+
 MUTANTS = (
     *(Mutant(f"journal: {name}", Promise.DURABLE, apply, (_JOURNAL,)) for name, apply in BUGS.items()),
     Mutant("fsync skipped", Promise.DURABLE, patch(Journal, "sync", _syncs_nothing), (_JOURNAL, Simulation())),
@@ -137,5 +165,25 @@ MUTANTS = (
         "a damaged snapshot read as whole", Promise.WHOLE_SNAPSHOTS,
         patch(SnapshotStore, "verify", _believes_every_file),
         (_SNAPSHOTS,),
+    ),
+    Mutant(
+        "the journal drops the vote of a deleted replica", Promise.ELECTED,
+        patch(GroupLog, "delete", _forgets_the_vote), (_TOMBSTONES,),
+    ),
+    Mutant(
+        "a tombstone is deleted with its segment", Promise.ELECTED,
+        patch(GroupLog, "summary", _summary_without_tombstone), (_TOMBSTONES,),
+    ),
+    Mutant(
+        "a second deletion lowers the tombstone", Promise.ELECTED,
+        patch(Journal, "append_tombstone", _overwrites_the_tombstone), (_TOMBSTONES,),
+    ),
+    Mutant(
+        "a deleted replica starts from its old snapshot", Promise.ELECTED,
+        patch(SnapshotStore, "latest", lambda self, tombstone=None: _LATEST(self)), (_TOMBSTONES,),
+    ),
+    Mutant(
+        "a tombstone hides the snapshot that was acknowledged after it", Promise.KEPT,
+        patch(SnapshotStore, "latest", _no_snapshot_beside_a_tombstone), (_TOMBSTONES,),
     ),
 )  # fmt: skip

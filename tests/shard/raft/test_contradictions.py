@@ -10,6 +10,7 @@ from holdfast_shard.raft.segments import (
     ENTRY,
     RELEASE,
     SEGMENT,
+    TOMBSTONE,
     TRUNCATE,
     encode_checkpoint,
     encode_header,
@@ -41,6 +42,11 @@ def test_journal_that_truncates_a_committed_entry_is_rejected() -> None:
 def test_gap_between_entries_is_rejected() -> None:
     with pytest.raises(JournalDamaged, match="entry 3 follows entry 1"):
         Recovery(disk_of((ENTRY, 1), (ENTRY, 3)))
+
+
+def test_entry_directly_after_a_tombstone_is_rejected() -> None:
+    with pytest.raises(JournalDamaged, match="entry 2 follows a tombstone"):
+        Recovery(disk_of((ENTRY, 1), (TOMBSTONE, 1), (ENTRY, 2)))
 
 
 def test_unknown_record_kind_is_blamed_on_another_software_release() -> None:

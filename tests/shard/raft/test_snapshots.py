@@ -10,6 +10,7 @@ from hypothesis import strategies as st
 
 from holdfast_shard.raft.disk import Disk, DiskError, DiskFull
 from holdfast_shard.raft.snapshots import Snapshot, SnapshotDamaged, SnapshotStore
+from holdfast_shard.raft.voters import VoterList
 from tests.simulation.disk import SimDisk
 
 CHUNKS = (b"one", b"", b"three")
@@ -208,6 +209,26 @@ def test_discarding_received_snapshot_keeps_older_one() -> None:
     store.remove_older(snapshot.index)
     assert found(disk).index == 7
     assert len(disk.names()) == 1
+
+
+@pytest.mark.parametrize(("voters", "magic"), [(None, b"HFSNAP01"), (VoterList((1, 4, 9), 5, 12), b"HFSNAP02")])
+def test_voter_list_travels_with_snapshot_and_is_hidden_from_state_machine(voters, magic) -> None:
+    writer = SnapshotStore(SimDisk(), 1).begin(7, 3, voters)
+    writer.write(b"state")
+    sent, disk = writer.finish(), SimDisk()
+    assert sent.read(0, 8) == magic
+    receiver = SnapshotStore(disk, 1).receive(7, 3, sent.size, sent.crc)
+    receiver.write(sent.read(0, sent.size))
+    for snapshot in (sent, receiver.finish(), found(disk)):
+        assert (snapshot.voters, list(snapshot.chunks())) == (voters, [b"state"])
+
+
+@pytest.mark.parametrize("voters", [(), (2, 1), (1, 1)])
+def test_snapshot_with_invalid_voter_list_is_damaged(voters) -> None:
+    disk = SimDisk()
+    SnapshotStore(disk, 1).begin(7, 3, VoterList(voters, 5, 1)).finish()
+    with pytest.raises(SnapshotDamaged, match="a voter list must"):
+        found(disk)
 
 
 # Failures.
