@@ -16,6 +16,7 @@ from .messages import GroupRecord, NodeRecord
 
 REPLICA_COUNTS: Final = (1, 3, 5)
 """The numbers of replicas that a group may have. An even number adds cost but no safety."""
+META_REPLICAS_MAX: Final = 5
 
 Number = Annotated[int, Meta(ge=0, lt=1 << 62)]
 NodeState = Literal["joining", "active", "leaving"]
@@ -28,7 +29,7 @@ class NodeLayout(Struct, frozen=True):
 
 
 class GroupLayout(Struct, frozen=True):
-    """The replicas of one group. No node appears in more than one of the three collections."""
+    """The replicas of one group. A node is at most one of voter, newcomer and withdrawing."""
 
     group: Number
     voters: tuple[Number, ...]
@@ -42,6 +43,13 @@ class GroupLayout(Struct, frozen=True):
 
     They keep their replicas, because a late command can still make them voters.
     """
+    outgoing: tuple[Number, ...] = ()
+    """The voters that the controller has chosen to remove, once the newcomers have taken their places."""
+
+    @property
+    def wanted(self) -> set[int]:
+        """The voters that the group will have when the recorded changes are complete."""
+        return {*self.voters, *self.newcomers}.difference(self.outgoing)
 
     def includes(self, node: int) -> bool:
         """Return whether the node should have a replica of this group."""
@@ -57,6 +65,11 @@ class Layout(Struct, frozen=True):
     groups: tuple[GroupLayout, ...]
     """All groups in ascending order, beginning with the meta group."""
 
+    @property
+    def staying(self) -> list[int]:
+        """The numbers of the nodes that are not leaving."""
+        return [each.node for each in self.nodes if each.state != "leaving"]
+
     def node(self, number: int) -> NodeLayout | None:
         return next((each for each in self.nodes if each.node == number), None)
 
@@ -66,6 +79,11 @@ class Layout(Struct, frozen=True):
     def groups_of(self, node: int) -> list[int]:
         """Return the groups of which the node should have a replica."""
         return [each.group for each in self.groups if each.includes(node)]
+
+
+def meta_replicas(nodes: int) -> int:
+    """Return the number of voters that the meta group should have: the highest odd number that fits, up to five."""
+    return min(nodes - (nodes + 1) % 2, META_REPLICAS_MAX)
 
 
 def genesis_layout(nodes: Sequence[NodeRecord], groups: Sequence[GroupRecord]) -> Layout:

@@ -31,10 +31,10 @@ class Committed(msgspec.Struct, array_like=True, frozen=True, tag=0):
 
 
 class Wanted(msgspec.Struct, array_like=True, frozen=True, tag=1):
-    """The record of all newcomers that a group should have. The group's other newcomers begin to withdraw."""
+    """The record of the voters that a group should have. Newcomers that are not among them begin to withdraw."""
 
     group: Number
-    newcomers: tuple[Number, ...]
+    voters: tuple[Number, ...]
 
 
 Record = Committed | Wanted
@@ -64,7 +64,7 @@ class LayoutState:
             return "cluster", {}, {}
         if action.replicas not in REPLICA_COUNTS:
             raise InvalidArgument(f"replicas must be 1, 3 or 5, got {action.replicas}")
-        nodes = sum(each.state != "leaving" for each in layout.nodes)
+        nodes = len(layout.staying)
         if action.replicas > nodes:
             raise Conflict(
                 f"{action.replicas} replicas need at least {action.replicas} nodes, but the cluster has {nodes}: "
@@ -79,16 +79,17 @@ class LayoutState:
         if arrangement.planned_on != layout.version:
             return Status.STALE
         groups = {each.group: each for each in layout.groups}
-        staying = {each.node for each in layout.nodes if each.state != "leaving"}
+        nodes, staying = {each.node for each in layout.nodes}, set(layout.staying)
         for record in arrangement.records:
             group = groups.get(record.group)
-            if group is not None and isinstance(record, Committed):
-                group = _with_voters(group, record)
-            elif group is not None and isinstance(record, Wanted):
-                group = _with_newcomers(group, record.newcomers, version) if staying >= set(record.newcomers) else None
-            if group is None:
+            if group is None or not record.voters or len(nodes.intersection(record.voters)) != len(record.voters):
                 return Status.INVALID
-            groups[group.group] = group
+            if isinstance(record, Committed) and record.index > group.index:
+                groups[group.group] = _with_voters(group, record)
+            elif isinstance(record, Wanted) and staying.issuperset(set(record.voters) - set(group.voters)):
+                groups[group.group] = _with_wanted(group, record.voters, version)
+            else:
+                return Status.INVALID
         self._adopt(replace(layout, groups=tuple(groups.values())), version)
         return Status.OK
 
@@ -117,23 +118,33 @@ class LayoutState:
         return state
 
 
-def _with_voters(group: GroupLayout, config: Committed) -> GroupLayout | None:
-    """Return the group after it has committed a CONFIG entry, or None if the record is invalid."""
-    voters = tuple(sorted(set(config.voters)))
-    if config.index <= group.index or not voters or not all(map(group.includes, voters)):
-        return None
-    newcomers = {node: since for node, since in group.newcomers.items() if node not in voters}
-    # The group refuses commands of versions below that of its CONFIG, so none can promote these nodes any more.
-    withdrawn = {node for node, since in group.withdrawing.items() if config.version >= since}
-    withdrawing = {node: since for node, since in group.withdrawing.items() if node not in {*voters, *withdrawn}}
-    return replace(group, voters=voters, index=config.index, newcomers=newcomers, withdrawing=withdrawing)
+def _with_voters(group: GroupLayout, config: Committed) -> GroupLayout:
+    """Return the group after it has committed a CONFIG entry."""
+    voters = config.voters
+    return GroupLayout(
+        group.group,
+        tuple(sorted(voters)),
+        config.index,
+        {node: since for node, since in group.newcomers.items() if node not in voters},
+        {node: since for node, since in group.withdrawing.items() if _may_be_promoted(node, since, config)},
+        tuple(node for node in group.outgoing if node in voters),
+    )
 
 
-def _with_newcomers(group: GroupLayout, wanted: Sequence[int], version: int) -> GroupLayout | None:
-    """Return the group with exactly these newcomers, or None if one of them is a voter."""
-    if set(wanted) & set(group.voters):
-        return None
-    newcomers = {node: group.newcomers.get(node, version) for node in sorted(wanted)}
+def _may_be_promoted(node: int, since: int, config: Committed) -> bool:
+    """Return whether a late command can still promote a node that has been withdrawing since this version.
+
+    A leader refuses commands that were planned on an earlier version than its CONFIG entry.
+    """
+    return node not in config.voters and config.version < since
+
+
+def _with_wanted(group: GroupLayout, wanted: Sequence[int], version: int) -> GroupLayout:
+    """Return the group with the newcomers and outgoing voters that lead to the ``wanted`` voters."""
     former = group.withdrawing | dict.fromkeys(group.newcomers, version)
-    withdrawing = {node: former[node] for node in sorted(former) if node not in newcomers}
-    return replace(group, newcomers=newcomers, withdrawing=withdrawing)
+    return replace(
+        group,
+        newcomers={node: group.newcomers.get(node, version) for node in sorted(wanted) if node not in group.voters},
+        withdrawing={node: former[node] for node in sorted(former) if node not in wanted},
+        outgoing=tuple(node for node in group.voters if node not in wanted),
+    )

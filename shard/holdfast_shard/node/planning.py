@@ -1,4 +1,4 @@
-"""Chooses the controller's next steps from the reports of the nodes. It reads no clock and keeps no state."""
+"""Chooses the controller's leadership transfers from the reports of the nodes. It reads no clock and keeps no state."""
 
 from __future__ import annotations
 
@@ -21,20 +21,44 @@ MOVE_EVERY_S: Final = 60.0
 """The shortest time between two moves of one group for balance."""
 
 
-def choose_steps(reports: Mapping[int, NodeReport], history: History, late: Collection[int] = ()) -> Steps:
+def choose_steps(
+    reports: Mapping[int, NodeReport], history: History, late: Collection[int] = (), changing: Collection[int] = ()
+) -> Steps:
     """Return the transfers that take leaders off slow nodes, or else those that spread leaders more evenly.
 
     ``late`` names the nodes whose reports are from an earlier round. They may have stopped, so they take over nothing.
+    ``changing`` names the groups whose voters are changing. They do not move for balance, because a new leader would
+    send its learners another snapshot.
     """
     slow = find_slow(reports)
     slow_s = {node: age_s for node, age_s in history.slow_s.items() if age_s < RECOVERED_S} | dict.fromkeys(slow, 0.0)
     moved_s = {group: age_s for group, age_s in history.moved_s.items() if age_s < MOVE_EVERY_S}
-    plan = _Plan(reports, slow_s, moved_s, late)
+    plan = _Plan(reports, slow_s, moved_s, late, changing)
     plan.relieve(slow, _outliers({node: report.sync_s for node, report in reports.items()}))
     if not plan.transfers:
         plan.balance()
     moved_s |= {each.group: 0.0 for each in plan.transfers if each.reason == "balance"}
     return Steps(tuple(plan.transfers), slow, tuple(plan.waiting), History(slow_s, moved_s))
+
+
+def replicas_by_group(reports: Mapping[int, NodeReport]) -> dict[int, dict[int, ReplicaReport]]:
+    """Return the reported replicas by group and node."""
+    replicas: dict[int, dict[int, ReplicaReport]] = {}
+    for node, report in sorted(reports.items()):
+        for replica in report.replicas:
+            replicas.setdefault(replica.group, {})[node] = replica
+    return replicas
+
+
+def find_leaders(replicas: Mapping[int, Mapping[int, ReplicaReport]]) -> dict[int, int]:
+    """Return the leader of each group that has one in the highest reported term, in order of group."""
+    leaders = {}
+    for group, of_group in sorted(replicas.items()):
+        term = max(replica.term for replica in of_group.values())
+        for node, replica in of_group.items():
+            if replica.leads and replica.term == term:
+                leaders[group] = node
+    return leaders
 
 
 def find_slow(reports: Mapping[int, NodeReport]) -> dict[int, str]:
@@ -70,22 +94,17 @@ class _Plan:
         slow_s: Mapping[int, float],
         moved_s: Mapping[int, float],
         late: Collection[int],
+        changing: Collection[int],
     ) -> None:
         self._reports = {node: report for node, report in sorted(reports.items()) if not report.keeps_leaders}
         self._slow_s = slow_s
         self._moved_s = moved_s
         self._late = late
-        self._replicas: dict[int, dict[int, ReplicaReport]] = {}
-        """The replicas by group and node."""
-        for node, report in self._reports.items():
-            for replica in report.replicas:
-                self._replicas.setdefault(replica.group, {})[node] = replica
+        self._changing = changing
+        self._replicas = replicas_by_group(self._reports)
         self._led: dict[int, list[int]] = {node: [] for node in self._reports}
-        for group, replicas in sorted(self._replicas.items()):
-            term = max(replica.term for replica in replicas.values())
-            for node, replica in replicas.items():
-                if replica.leads and replica.term == term:
-                    self._led[node].append(group)
+        for group, leader in find_leaders(self._replicas).items():
+            self._led[leader].append(group)
         self.transfers: list[Transfer] = []
         self.waiting: list[str] = []
 
@@ -152,10 +171,9 @@ class _Plan:
         queue, seen = deque([source]), {source, *busy}
         while queue:
             node = queue.popleft()
-            # The meta group comes last, because moving it takes little load away and restarts the controller.
             moves = [
                 (group, target)
-                for group in reversed(self._led[node])
+                for group in self._movable(node)
                 if group not in self._moved_s
                 for target in self._followers(group, node)
                 if target not in seen and not self.obstacle(group, node, target)
@@ -170,7 +188,7 @@ class _Plan:
 
     def _explain(self, source: int, newcomer: str) -> None:
         """Note why ``source`` keeps its groups although another member of one of them leads at least two fewer."""
-        for group in reversed(self._led[source]):
+        for group in self._movable(source):
             for target in self._followers(group, source):
                 if self._load(target) <= self._load(source) - 2:
                     moved = f"the group has moved within the last {MOVE_EVERY_S:.0f} s"
@@ -183,6 +201,13 @@ class _Plan:
         for node, report in self._reports.items():
             if report.connected_s and max(report.connected_s.values()) < CONNECTED_S:
                 yield _just_connected(node)
+
+    def _movable(self, node: int) -> list[int]:
+        """Return the node's groups that balance may consider.
+
+        The meta group comes last, because moving it takes little load away and restarts the controller.
+        """
+        return [group for group in reversed(self._led[node]) if group not in self._changing]
 
     def _followers(self, group: int, leader: int) -> list[int]:
         return [node for node in self._replicas[group] if node != leader]

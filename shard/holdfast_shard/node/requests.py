@@ -8,7 +8,7 @@ from typing import Final
 
 import msgspec
 
-from holdfast.protocol.frames import decode_raw_list, encode
+from holdfast.protocol.frames import Kind, OperationBatch, Options, Stamped, decode_raw_list, encode
 from holdfast.protocol.messages import Refusal
 
 from .timing import Timing
@@ -75,6 +75,16 @@ class GroupRequest:
         for at, answer in zip(self.kept, decode_raw_list(answers), strict=True):
             told[at] = answer
         return encode(told)
+
+
+def internal_request(kind: Kind, options: list[Options]) -> bytes:
+    """Build a group request of the cluster itself, with one batch that has an operation for each of ``options``."""
+    count = len(options)
+    nothing = [0] * count
+    batch = OperationBatch(
+        0, 0, bytes([kind]) * count, nothing, [""] * count, nothing, nothing, nothing, nothing, dict(enumerate(options))
+    )
+    return encode([Stamped(0, b"\xff\xff" * count, batch)])
 
 
 def shortest_wait_s(time_left_ms: Sequence[int]) -> float:

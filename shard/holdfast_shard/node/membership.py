@@ -1,0 +1,206 @@
+"""Chooses the controller's next steps towards the wanted voters of each group. It reads no clock and keeps no state.
+
+The meta group records each intention before a step acts on it, and each committed CONFIG entry before the next step. A
+step may be repeated or arrive late, because it names the CONFIG entry and the layout version on which it was planned.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Collection, Iterable, Mapping
+
+from holdfast.protocol.cluster import Waiting
+from holdfast.protocol.layout import GroupLayout, Layout
+
+from ..machine.layout import Committed, Record, Wanted
+from .control_messages import Configure, NodeReport, ReplicaReport, Transfer
+from .placement import place, wanted_size
+from .planning import find_leaders, has_caught_up, replicas_by_group
+
+
+class MembershipPlan:
+    """The steps for one round of the controller. ``slow`` names the nodes that should not take over a group."""
+
+    def __init__(self, layout: Layout, reports: Mapping[int, NodeReport], slow: Collection[int] = ()) -> None:
+        self._layout = layout
+        self._reports = reports
+        self._slow = slow
+        self._replicas = replicas_by_group(reports)
+        self.leaders = find_leaders(self._replicas)
+        self._led = Counter(self.leaders.values())
+        self._receiving = {
+            node: group
+            for group, leader in self.leaders.items()
+            for node, is_ready in self._replicas[group][leader].learners.items()
+            if not is_ready
+        }
+        """The group that each node is catching up on. A node receives one snapshot at a time."""
+        self.records: list[Record] = []
+        self.learners: dict[int, tuple[int, ...]] = {}
+        self.configures: list[Configure] = []
+        self.transfers: list[Transfer] = []
+        self.waiting: list[Waiting] = []
+        """One item for each group whose voters are not as wanted."""
+        self.changing: set[int] = set()
+        """The groups that are adding or removing a voter."""
+
+    def choose(self) -> None:
+        """Choose the next step of every group."""
+        connected = {peer for report in self._reports.values() for peer in report.connected_s}
+        down = {each.node for each in self._layout.nodes} - connected - self._reports.keys()
+        placement = place(self._layout, self._reports.keys(), down, self.leaders)
+        for group in self._layout.groups:
+            if group.newcomers or group.outgoing:
+                self.changing.add(group.group)
+            obstacle = self._record(group, placement[group.group]) or self._advance(group)
+            if obstacle is not None:
+                self.waiting.append(obstacle)
+
+    def _record(self, group: GroupLayout, wanted: set[int]) -> Waiting | None:
+        """Record a newly committed list of voters or a new placement. Return None if the layout is up to date."""
+        lists = [each.committed for each in self._replicas.get(group.group, {}).values() if each.committed is not None]
+        newest = max(lists, key=lambda each: each.index, default=None)
+        if newest is not None and newest.index > group.index:
+            self.records.append(Committed(group.group, newest.voters, newest.index, newest.version))
+            return _waits(group, "catching_up", f"has changed its voters to {_nodes(newest.voters)}")
+        if wanted != group.wanted:
+            self.records.append(Wanted(group.group, tuple(sorted(wanted))))
+            return _waits(group, "catching_up", f"begins to change its voters to {_nodes(wanted)}")
+        return None
+
+    def _advance(self, group: GroupLayout) -> Waiting | None:
+        """Choose the next step for the group's leader. Return None if the group is as wanted."""
+        size = wanted_size(self._layout, group.group)
+        has_work = bool(group.newcomers or group.withdrawing) or _has_surplus(group, size)
+        leader = self.leaders.get(group.group)
+        if leader is None:
+            if has_work:
+                return _waits(group, "no_leader", f"needs a leader to change its voters{self._silent(group.voters)}")
+            return self._shortage(group, size)
+        report = self._replicas[group.group][leader]
+        if report.config_index != group.index:
+            return _waits(group, "catching_up", "is committing a change of its voters")
+        self._choose_learners(group, leader)
+        if _has_surplus(group, size):
+            return self._remove(group, leader)
+        ready = [node for node in group.newcomers if self.can_promote(group, report, node)]
+        if len(ready) >= _needed_together(group):
+            return self._configure(group, leader, {*group.voters, ready[0]}, f"add node {ready[0]}")
+        if group.withdrawing:
+            # The unchanged list voids any command that is still on its way to promote these nodes.
+            return self._configure(group, leader, set(group.voters), f"withdraw {_nodes(group.withdrawing)}")
+        if group.newcomers:
+            return self._explain_newcomer(group, leader, next(node for node in group.newcomers if node not in ready))
+        return self._shortage(group, size)
+
+    # Adding.
+
+    def knows_its_replica(self, group: GroupLayout, node: int) -> bool:
+        """Return whether a newcomer has synced a layout that wants it, so that no earlier one can delete its
+        replica."""
+        report = self._reports.get(node)
+        return report is not None and report.layout_version >= group.newcomers[node]
+
+    def can_promote(self, group: GroupLayout, leader: ReplicaReport, node: int) -> bool:
+        own = self._replicas[group.group].get(node)
+        has_state = own is not None and own.committed is not None
+        return has_state and leader.learners.get(node, False) and self.knows_its_replica(group, node)
+
+    def _choose_learners(self, group: GroupLayout, leader: int) -> None:
+        present = self._replicas[group.group][leader].learners
+        learners = []
+        for node in group.newcomers:
+            if node in present:
+                learners.append(node)
+            elif self._can_receive(group, leader, node):
+                self._receiving[node] = group.group
+                learners.append(node)
+        if set(learners) != present.keys():
+            self.learners[group.group] = tuple(learners)
+
+    def _can_receive(self, group: GroupLayout, leader: int, node: int) -> bool:
+        is_connected = node in self._reports[leader].connected_s
+        return is_connected and node not in self._receiving and self.knows_its_replica(group, node)
+
+    def _explain_newcomer(self, group: GroupLayout, leader: int, node: int) -> Waiting:
+        if node not in self._reports or node not in self._reports[leader].connected_s:
+            return _waits(group, "node_down", f"should add node {node}, which does not respond")
+        if not self.knows_its_replica(group, node):
+            return _waits(group, "catching_up", f"should add node {node}, which has not stored the new layout yet")
+        busy_with = self._receiving.get(node, group.group)
+        if busy_with != group.group:
+            return _waits(group, "catching_up", f"should add node {node}, which is copying group {busy_with} first")
+        return _waits(group, "catching_up", f"is being copied to node {node}")
+
+    def _shortage(self, group: GroupLayout, size: int) -> Waiting | None:
+        """Explain why a group that has no step to take is not as wanted. Return None if it is."""
+        staying = self._layout.staying
+        count = sum(node in staying for node in group.voters)
+        if count == size:
+            return None
+        others = [node for node in staying if node not in group.voters]
+        return _waits(group, "node_down", f"needs {size - count} more of {size} voters{self._silent(others)}")
+
+    # Removing.
+
+    def _remove(self, group: GroupLayout, leader: int) -> Waiting:
+        """Remove one outgoing voter, beginning with those that do not follow the leader. The leader comes last."""
+        report = self._replicas[group.group][leader]
+        node = min(group.outgoing, key=lambda each: (each == leader, each in report.streaming, each in self._reports))
+        if node != leader:
+            return self._configure(group, leader, set(group.voters) - {node}, f"remove node {node}")
+        followers = [each for each in self._following(group, leader) if each not in group.outgoing]
+        targets = [each for each in followers if has_caught_up(self._replicas[group.group][each], report)]
+        if not targets:
+            others = set(group.voters) - {leader}
+            return self._lagging(group, f"needs another leader to remove node {leader}", others)
+        target = min(targets, key=lambda each: (each in self._slow, self._led[each], each))
+        self._led[target] += 1
+        self.transfers.append(Transfer(group.group, report.term, leader, target, "membership"))
+        return _waits(group, "catching_up", f"is changing its leader to node {target} to remove node {leader}")
+
+    # Both.
+
+    def _configure(self, group: GroupLayout, leader: int, voters: set[int], change: str) -> Waiting:
+        """Ask the leader for a new CONFIG entry. The leader itself decides whether enough voters have caught up."""
+        self.configures.append(Configure(group.group, group.index, tuple(sorted(voters)), self._layout.version))
+        lagging = voters.intersection(group.voters) - {leader, *self._following(group, leader)}
+        if 2 * len(lagging) >= len(voters):
+            return self._lagging(group, f"needs a majority of {_nodes(voters)} to {change}", lagging)
+        return _waits(group, "catching_up", f"is about to {change}")
+
+    def _following(self, group: GroupLayout, leader: int) -> list[int]:
+        """Return the voters that have reported and to which the leader streams its log."""
+        replicas = self._replicas[group.group]
+        return [node for node in group.voters if node in replicas[leader].streaming and node in replicas]
+
+    def _lagging(self, group: GroupLayout, need: str, nodes: Collection[int]) -> Waiting:
+        if silent := self._silent(nodes):
+            return _waits(group, "node_down", need + silent)
+        return _waits(group, "catching_up", f"{need}, and waits for {_nodes(nodes)} to catch up")
+
+    def _silent(self, nodes: Iterable[int]) -> str:
+        """Return a clause that names those of the nodes that do not respond, or an empty string."""
+        silent = [node for node in nodes if node not in self._reports]
+        return f", but {_nodes(silent)} {'does' if len(silent) == 1 else 'do'} not respond" if silent else ""
+
+
+def _has_surplus(group: GroupLayout, size: int) -> bool:
+    """Return whether an outgoing voter can be removed now. A replacement is added first."""
+    is_stuck_at_even_size = len(group.voters) % 2 == 0 and not group.newcomers
+    return bool(group.outgoing) and (len(group.voters) > size or is_stuck_at_even_size)
+
+
+def _needed_together(group: GroupLayout) -> int:
+    """Return how many newcomers must be ready before one is promoted, so that an even size lasts only a moment."""
+    grows_by_two = len(group.voters) % 2 == 1 and len(group.newcomers) > 1 and not group.outgoing
+    return 2 if grows_by_two else 1
+
+
+def _waits(group: GroupLayout, reason: str, predicate: str) -> Waiting:
+    return Waiting(group.group, reason, f"group {group.group} {predicate}")
+
+
+def _nodes(nodes: Iterable[int]) -> str:
+    *first, last = map(str, sorted(nodes))
+    return f"nodes {', '.join(first)} and {last}" if first else f"node {last}"
