@@ -40,6 +40,7 @@ from .grpc import GrpcServer
 from .http.server import HttpServer
 from .meta.client import InternalClient
 from .meta.directory import Directory, MetaWatchdog
+from .meta.shape import Shape
 from .meta.snapshots import Snapshots
 from .meta.upgrade import Upgrade
 from .metrics import Metrics
@@ -138,6 +139,7 @@ class Router:
             roles=self._groups.roles,
             handovers=lambda tenants: self._status.handovers(tenants),  # noqa: PLW0108 - created below
             health=lambda tenant: self._status.health(tenant),  # noqa: PLW0108 - created below
+            shape=lambda: self._shape,
             peers=self.peers,
         )
         self.administration = self._auditor.administration
@@ -152,6 +154,7 @@ class Router:
         self._status: ClusterStatus = ClusterStatus(
             self._node_connections, self.peers, self._account, lambda: self.directory.routers
         )
+        self._shape: Shape = Shape(self.directory, self._node_connections, self._groups, self._status.whole)
         self._listener = self._sdks(formation)
         self._node_connections.keep({record.node: record.address for record in formation.nodes})
         self.operations = Operations(

@@ -156,3 +156,15 @@ def test_closed_group_of_a_restored_cluster_is_a_warning(
     code, told = told_of(given, monkeypatch, capfd)
     assert code == 0
     assert "group 1 was restored, and grants nothing for another 42 s" in told
+
+
+@pytest.mark.parametrize("own_voters", [[], [1], [1, 2]])
+def test_new_or_removed_replica_is_shown_as_a_non_voter_and_is_no_trouble(own_voters, monkeypatch, capfd):
+    given = cluster(0)
+    leader, other = (node.groups[0] for node in given.nodes)
+    leader.voters, other.voters = [1], own_voters
+    if not own_voters:
+        other.has_state, other.digest_index, other.digest = False, 0, "empty"
+    assert told_of(given, monkeypatch, capfd) == (0, "")
+    run_program(["status"])
+    assert "non-voter" in capfd.readouterr().out.splitlines()[-1]

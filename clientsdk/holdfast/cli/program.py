@@ -19,6 +19,7 @@ from .agent import agent
 from .backup import backup
 from .bench import bench
 from .certs import certs
+from .cluster import cluster
 from .deadlocks import deadlocks
 from .exits import Exit, Signalled, Stop, Terminated, exit_of
 from .lock import lock
@@ -69,6 +70,7 @@ inspect.locks.command()(contention.history)
 program.add_typer(inspect.locks, name="locks", rich_help_panel=LOCKS)
 program.command(cls=CommandRunner, rich_help_panel=SERVERS)(up)
 program.command(rich_help_panel=SERVERS)(status)
+program.add_typer(cluster, name="cluster", rich_help_panel=SERVERS)
 program.command(rich_help_panel=SERVERS)(bench)
 program.add_typer(servers.node, name="node", rich_help_panel=SERVERS)
 program.command(cls=servers.ServerCommand, rich_help_panel=SERVERS)(servers.router)

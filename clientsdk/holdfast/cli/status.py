@@ -93,7 +93,7 @@ def _print(cluster: ClusterStatus, *, details: bool) -> None:
     console.print(heading, highlight=False, soft_wrap=True)
     rows = [(group, node) for node in cluster.nodes for group in node.groups]
     rows.sort(key=lambda row: (row[0].group, row[1].node))
-    console.print(_table(COLUMNS, (_row(group, node, whole=cluster.whole) for group, node in rows)))
+    console.print(_table(COLUMNS, (_row(cluster, group, node) for group, node in rows)))
     if cluster.whole and details:
         console.print("", _table(TIMING_COLUMNS, _timing_rows(cluster)))
         console.print("", _table(SERVER_COLUMNS, _server_rows(cluster)))
@@ -157,16 +157,21 @@ def _group_name(group: int) -> str:
     return "meta" if group == META_GROUP else str(group)
 
 
-def _row(group: GroupStatus, node: NodeStatus, *, whole: bool) -> tuple[str, ...]:
-    def cell(value: object) -> str:
-        return str(value) if whole else "-"
+def _role(cluster: ClusterStatus, group: GroupStatus, node: int) -> str:
+    if not cluster.is_voter(group.group, node):
+        return "non-voter"
+    return group.role if group.role != "leader" or group.ready else "leader, not ready"
 
-    role = group.role if group.role != "leader" or group.ready else "leader, not ready"
+
+def _row(cluster: ClusterStatus, group: GroupStatus, node: NodeStatus) -> tuple[str, ...]:
+    def cell(value: object) -> str:
+        return str(value) if cluster.whole else "-"
+
     return (
         _group_name(group.group),
         str(node.node),
         cell(node.pid),
-        role,
+        _role(cluster, group, node.node),
         str(group.leader or "-"),
         str(group.term),
         cell(group.epoch),

@@ -2,14 +2,10 @@
 
 from __future__ import annotations
 
-import sys
-from typing import Annotated
-
-import typer
-
 from holdfast.protocol.levels import NEWEST
 
 from .admin import ask
+from .confirmation import Yes, confirm, require_terminal
 from .exits import Exit
 from .output import note
 
@@ -19,16 +15,14 @@ WARNING = (
 )
 
 
-def upgrade(yes: Annotated[bool, typer.Option("--yes", help="Skip the confirmation prompt.")] = False) -> int:
+def upgrade(yes: Yes = False) -> int:
     """Enable the features of a new release, once every node and router runs it.
 
     This raises the cluster to the newest level and requires the operator key.
     """
     if not yes:
-        if not sys.stdin.isatty():
-            raise typer.BadParameter("standard input is not a terminal: confirm with --yes")
-        print(WARNING)
-        typer.confirm("Continue?", abort=True)
+        require_terminal()
+        confirm(WARNING)
     reached = ask(lambda admin: admin.upgrade())
     before = f"it was at {reached.before}" if reached.before < reached.level else "as before"
     print(f"the cluster is at level {reached.level}, {before}")

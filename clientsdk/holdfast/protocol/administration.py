@@ -13,7 +13,7 @@ from msgspec import Meta, Struct
 
 from .backup import BackupRequest
 from .changes import DeleteTenant, ResumeTenant, RevokeKey, SuspendTenant
-from .cluster import ClusterInfo, SetCluster, ShowCluster
+from .cluster import ClusterInfo, ClusterRequest, ShowCluster
 from .deadlocks import DeadlockInfo
 from .frames import decoder
 from .limits import TOKEN_MAX
@@ -250,8 +250,7 @@ AdminRequest = (
     | EndSession
     | ShowStatus
     | UpgradeCluster
-    | ShowCluster
-    | SetCluster
+    | ClusterRequest
     | ListAudit
     | ListUsage
     | ListKeyUsage

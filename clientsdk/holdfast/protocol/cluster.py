@@ -26,6 +26,9 @@ class SetCluster(Struct, frozen=True, tag="cluster.set", forbid_unknown_fields=T
     replicas: Annotated[int, Meta(description="The number of replicas of each lock group: 1, 3 or 5.")] | None = None
 
 
+ClusterRequest = ShowCluster | SetCluster
+
+
 class WantedInfo(Struct, frozen=True):
     """The shape that the operator has chosen for the cluster."""
 

@@ -48,6 +48,12 @@ class GroupStatus(msgspec.Struct):
     """The nodes that have lost Raft log entries after acknowledging them to this leader."""
     closed_ms: int = 0
     """The time for which the group still grants nothing, because it was restored from a backup."""
+    voters: list[int] = []
+    """The nodes that vote according to this replica. Nodes of earlier releases do not report them."""
+    learners: list[int] = []
+    """The nodes to which this leader is sending a copy of the group, and which do not vote yet."""
+    has_state: bool = True
+    """Whether the replica has a copy of the group. A new replica has none until it has received a snapshot."""
 
 
 class NodeStatus(msgspec.Struct):
@@ -145,6 +151,14 @@ class ClusterStatus(msgspec.Struct):
                     found[group.group] = max(found.get(group.group, (0, 0)), (group.term, node.node))
         return {group: node for group, (_, node) in found.items()}
 
+    def is_voter(self, group: int, node: int) -> bool:
+        """Return whether a node that has a replica of the group is one of its voters.
+
+        The replica with the newest log decides, because a node is not told that it was removed.
+        """
+        replicas = [each for one in self.nodes for each in one.groups if each.group == group and each.voters]
+        return not replicas or node in max(replicas, key=lambda each: (each.commit, each.last)).voters
+
     def diverged(self) -> list[str]:
         """Return a message for each pair of replicas whose digests differ at the same index."""
         return list(self.disagreements().values())
@@ -154,7 +168,7 @@ class ClusterStatus(msgspec.Struct):
         seen: dict[tuple[int, int], tuple[int, str]] = {}
         found: dict[tuple[int, int, int], int] = {}
         for node in self.nodes:
-            for group in node.groups:
+            for group in (each for each in node.groups if each.has_state):
                 for index, digest in sorted([*group.checkpoints, (group.digest_index, group.digest)]):
                     other, others_digest = seen.setdefault((group.group, index), (node.node, digest))
                     if digest != others_digest:

@@ -54,14 +54,17 @@ def find_troubles(cluster: ClusterStatus) -> Iterator[Finding]:
 
 
 def find_behind(earlier: ClusterStatus, later: ClusterStatus) -> Iterator[Finding]:
-    """Yield the replicas that, in ``later``, have still not applied the entries committed in ``earlier``."""
+    """Yield the replicas that, in ``later``, have still not applied the entries committed in ``earlier``.
+
+    Only voters count. A learner is expected to lag, and a removed replica gets no further entries.
+    """
     before, now = replicas_of(earlier), replicas_of(later)
     goals: dict[int, int] = {}
     for (group, _), replica in before.items():
         goals[group] = max(goals.get(group, 0), replica.commit)
     for group, node in sorted(before.keys() & now.keys()):
         applied = now[group, node].applied
-        if applied < goals[group]:
+        if applied < goals[group] and earlier.is_voter(group, node) and later.is_voter(group, node):
             stuck = applied == before[group, node].applied
             text = (
                 f"node {node} {'is stuck' if stuck else 'lags'} in group {group}: "

@@ -728,3 +728,113 @@ class ServerHealth(_message.Message):
     address: str
     up: bool
     def __init__(self, name: _Optional[str] = ..., address: _Optional[str] = ..., up: _Optional[bool] = ...) -> None: ...
+
+class Cluster(_message.Message):
+    __slots__ = ("cluster", "level", "settled", "wanted", "nodes", "groups", "waiting", "join_tokens", "warnings")
+    CLUSTER_FIELD_NUMBER: _ClassVar[int]
+    LEVEL_FIELD_NUMBER: _ClassVar[int]
+    SETTLED_FIELD_NUMBER: _ClassVar[int]
+    WANTED_FIELD_NUMBER: _ClassVar[int]
+    NODES_FIELD_NUMBER: _ClassVar[int]
+    GROUPS_FIELD_NUMBER: _ClassVar[int]
+    WAITING_FIELD_NUMBER: _ClassVar[int]
+    JOIN_TOKENS_FIELD_NUMBER: _ClassVar[int]
+    WARNINGS_FIELD_NUMBER: _ClassVar[int]
+    cluster: str
+    level: int
+    settled: bool
+    wanted: WantedShape
+    nodes: _containers.RepeatedCompositeFieldContainer[ClusterNode]
+    groups: _containers.RepeatedCompositeFieldContainer[ClusterGroup]
+    waiting: _containers.RepeatedCompositeFieldContainer[Obstacle]
+    join_tokens: _containers.RepeatedCompositeFieldContainer[JoinToken]
+    warnings: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, cluster: _Optional[str] = ..., level: _Optional[int] = ..., settled: _Optional[bool] = ..., wanted: _Optional[_Union[WantedShape, _Mapping]] = ..., nodes: _Optional[_Iterable[_Union[ClusterNode, _Mapping]]] = ..., groups: _Optional[_Iterable[_Union[ClusterGroup, _Mapping]]] = ..., waiting: _Optional[_Iterable[_Union[Obstacle, _Mapping]]] = ..., join_tokens: _Optional[_Iterable[_Union[JoinToken, _Mapping]]] = ..., warnings: _Optional[_Iterable[str]] = ...) -> None: ...
+
+class WantedShape(_message.Message):
+    __slots__ = ("groups", "replicas", "leader_zone")
+    GROUPS_FIELD_NUMBER: _ClassVar[int]
+    REPLICAS_FIELD_NUMBER: _ClassVar[int]
+    LEADER_ZONE_FIELD_NUMBER: _ClassVar[int]
+    groups: int
+    replicas: int
+    leader_zone: str
+    def __init__(self, groups: _Optional[int] = ..., replicas: _Optional[int] = ..., leader_zone: _Optional[str] = ...) -> None: ...
+
+class ClusterNode(_message.Message):
+    __slots__ = ("node", "address", "zone", "state", "up", "slow", "replicas", "leads")
+    NODE_FIELD_NUMBER: _ClassVar[int]
+    ADDRESS_FIELD_NUMBER: _ClassVar[int]
+    ZONE_FIELD_NUMBER: _ClassVar[int]
+    STATE_FIELD_NUMBER: _ClassVar[int]
+    UP_FIELD_NUMBER: _ClassVar[int]
+    SLOW_FIELD_NUMBER: _ClassVar[int]
+    REPLICAS_FIELD_NUMBER: _ClassVar[int]
+    LEADS_FIELD_NUMBER: _ClassVar[int]
+    node: int
+    address: str
+    zone: str
+    state: str
+    up: bool
+    slow: bool
+    replicas: int
+    leads: int
+    def __init__(self, node: _Optional[int] = ..., address: _Optional[str] = ..., zone: _Optional[str] = ..., state: _Optional[str] = ..., up: _Optional[bool] = ..., slow: _Optional[bool] = ..., replicas: _Optional[int] = ..., leads: _Optional[int] = ...) -> None: ...
+
+class ClusterGroup(_message.Message):
+    __slots__ = ("group", "leader", "voters", "learners", "slots", "wanted_slots")
+    GROUP_FIELD_NUMBER: _ClassVar[int]
+    LEADER_FIELD_NUMBER: _ClassVar[int]
+    VOTERS_FIELD_NUMBER: _ClassVar[int]
+    LEARNERS_FIELD_NUMBER: _ClassVar[int]
+    SLOTS_FIELD_NUMBER: _ClassVar[int]
+    WANTED_SLOTS_FIELD_NUMBER: _ClassVar[int]
+    group: int
+    leader: int
+    voters: _containers.RepeatedScalarFieldContainer[int]
+    learners: _containers.RepeatedScalarFieldContainer[int]
+    slots: int
+    wanted_slots: int
+    def __init__(self, group: _Optional[int] = ..., leader: _Optional[int] = ..., voters: _Optional[_Iterable[int]] = ..., learners: _Optional[_Iterable[int]] = ..., slots: _Optional[int] = ..., wanted_slots: _Optional[int] = ...) -> None: ...
+
+class Obstacle(_message.Message):
+    __slots__ = ("group", "reason", "detail")
+    GROUP_FIELD_NUMBER: _ClassVar[int]
+    REASON_FIELD_NUMBER: _ClassVar[int]
+    DETAIL_FIELD_NUMBER: _ClassVar[int]
+    group: int
+    reason: str
+    detail: str
+    def __init__(self, group: _Optional[int] = ..., reason: _Optional[str] = ..., detail: _Optional[str] = ...) -> None: ...
+
+class JoinToken(_message.Message):
+    __slots__ = ("id", "expires_ms")
+    ID_FIELD_NUMBER: _ClassVar[int]
+    EXPIRES_MS_FIELD_NUMBER: _ClassVar[int]
+    id: str
+    expires_ms: int
+    def __init__(self, id: _Optional[str] = ..., expires_ms: _Optional[int] = ...) -> None: ...
+
+class GetClusterRequest(_message.Message):
+    __slots__ = ()
+    def __init__(self) -> None: ...
+
+class GetClusterResponse(_message.Message):
+    __slots__ = ("cluster",)
+    CLUSTER_FIELD_NUMBER: _ClassVar[int]
+    cluster: Cluster
+    def __init__(self, cluster: _Optional[_Union[Cluster, _Mapping]] = ...) -> None: ...
+
+class UpdateClusterRequest(_message.Message):
+    __slots__ = ("request_id", "replicas")
+    REQUEST_ID_FIELD_NUMBER: _ClassVar[int]
+    REPLICAS_FIELD_NUMBER: _ClassVar[int]
+    request_id: str
+    replicas: int
+    def __init__(self, request_id: _Optional[str] = ..., replicas: _Optional[int] = ...) -> None: ...
+
+class UpdateClusterResponse(_message.Message):
+    __slots__ = ("cluster",)
+    CLUSTER_FIELD_NUMBER: _ClassVar[int]
+    cluster: Cluster
+    def __init__(self, cluster: _Optional[_Union[Cluster, _Mapping]] = ...) -> None: ...

@@ -152,6 +152,16 @@ class AdminServiceStub:
                 request_serializer=holdfast_dot_v1_dot_admin__pb2.UnmarkLockRequest.SerializeToString,
                 response_deserializer=holdfast_dot_v1_dot_admin__pb2.UnmarkLockResponse.FromString,
                 _registered_method=True)
+        self.GetCluster = channel.unary_unary(
+                '/holdfast.v1.AdminService/GetCluster',
+                request_serializer=holdfast_dot_v1_dot_admin__pb2.GetClusterRequest.SerializeToString,
+                response_deserializer=holdfast_dot_v1_dot_admin__pb2.GetClusterResponse.FromString,
+                _registered_method=True)
+        self.UpdateCluster = channel.unary_unary(
+                '/holdfast.v1.AdminService/UpdateCluster',
+                request_serializer=holdfast_dot_v1_dot_admin__pb2.UpdateClusterRequest.SerializeToString,
+                response_deserializer=holdfast_dot_v1_dot_admin__pb2.UpdateClusterResponse.FromString,
+                _registered_method=True)
 
 
 class AdminServiceServicer:
@@ -330,6 +340,22 @@ class AdminServiceServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def GetCluster(self, request, context):
+        """Returns the nodes, the members of each group and the changes that are under way. This requires the operator key.
+        It works at every level, and while groups have no leader.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def UpdateCluster(self, request, context):
+        """Changes the wanted shape of the cluster, and returns without waiting until it has settled. This requires the
+        operator key. Fails with FAILED_PRECONDITION and reason CONFLICT if the change is not possible.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
 
 def add_AdminServiceServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -447,6 +473,16 @@ def add_AdminServiceServicer_to_server(servicer, server):
                     servicer.UnmarkLock,
                     request_deserializer=holdfast_dot_v1_dot_admin__pb2.UnmarkLockRequest.FromString,
                     response_serializer=holdfast_dot_v1_dot_admin__pb2.UnmarkLockResponse.SerializeToString,
+            ),
+            'GetCluster': grpc.unary_unary_rpc_method_handler(
+                    servicer.GetCluster,
+                    request_deserializer=holdfast_dot_v1_dot_admin__pb2.GetClusterRequest.FromString,
+                    response_serializer=holdfast_dot_v1_dot_admin__pb2.GetClusterResponse.SerializeToString,
+            ),
+            'UpdateCluster': grpc.unary_unary_rpc_method_handler(
+                    servicer.UpdateCluster,
+                    request_deserializer=holdfast_dot_v1_dot_admin__pb2.UpdateClusterRequest.FromString,
+                    response_serializer=holdfast_dot_v1_dot_admin__pb2.UpdateClusterResponse.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -1073,6 +1109,60 @@ class AdminService:
             '/holdfast.v1.AdminService/UnmarkLock',
             holdfast_dot_v1_dot_admin__pb2.UnmarkLockRequest.SerializeToString,
             holdfast_dot_v1_dot_admin__pb2.UnmarkLockResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def GetCluster(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/holdfast.v1.AdminService/GetCluster',
+            holdfast_dot_v1_dot_admin__pb2.GetClusterRequest.SerializeToString,
+            holdfast_dot_v1_dot_admin__pb2.GetClusterResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def UpdateCluster(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/holdfast.v1.AdminService/UpdateCluster',
+            holdfast_dot_v1_dot_admin__pb2.UpdateClusterRequest.SerializeToString,
+            holdfast_dot_v1_dot_admin__pb2.UpdateClusterResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -23,9 +23,11 @@ from ..dispatch.records import Outcome, PendingBatch
 from ..meta.client import InternalClient, MetadataClient
 from ..meta.directory import Directory
 from ..meta.reporter import KeyReporter
+from ..meta.shape import Shape
 from ..meta.snapshots import Snapshots
 from ..peers import Peers
 from .backups import BackupAdmin
+from .cluster import ClusterAdmin
 from .locks import LockAdmin, State, StateBefore, together
 from .service import Administration
 from .usage import Handovers, UsageAdmin
@@ -70,6 +72,7 @@ class Auditor:
         roles: Returns the current leader of each group.
         handovers: Fetches the tenants' hand-over latency histograms from the nodes.
         health: Returns the state of the cluster as the given tenant may see it.
+        shape: Returns the source of the descriptions of the cluster's shape.
         peers: The other routers.
     """
 
@@ -86,6 +89,7 @@ class Auditor:
         roles: Callable[[], list[GroupRole]],
         handovers: Handovers,
         health: Callable[[int], Awaitable[ClusterHealth]],
+        shape: Callable[[], Shape],
         peers: Peers,
     ) -> None:
         self._directory = directory
@@ -99,8 +103,9 @@ class Auditor:
         self._reporter = KeyReporter(self._internal, directory, draw(8).hex(), roles)
         self.usage = UsageAdmin(self._internal, self._reporter, self._groups, roles, handovers, peers)
         self.administration = Administration(
-            directory, self._metadata, lock_admin, self.admin_limiter, upgrade, self.usage, deadlocks, health
-        )
+            directory, self._metadata, lock_admin, self.admin_limiter, upgrade, self.usage, deadlocks, health,
+            ClusterAdmin(self._metadata, shape, roles),
+        )  # fmt: skip
         self._backups = BackupAdmin(directory, self._metadata, snapshots)
         self._tasks: set[asyncio.Task[None]] = set()
 

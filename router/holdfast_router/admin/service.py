@@ -9,7 +9,7 @@ from __future__ import annotations
 import time
 from collections.abc import Awaitable, Callable, Iterable
 from itertools import islice
-from typing import Any, Final
+from typing import Any, Final, get_args
 
 import msgspec
 
@@ -18,6 +18,7 @@ from holdfast.protocol import changes
 from holdfast.protocol.admin_input import check_action, understood
 from holdfast.protocol.administration import AdminRequest, AdminResult, Done, KeyMade, TenantInfo, info_of, key_info
 from holdfast.protocol.changes import CHANGE_ID_BYTES, Action, AuditFilter, Changed, json_of
+from holdfast.protocol.cluster import ClusterRequest, ShowCluster
 from holdfast.protocol.deadlocks import DeadlockInfo
 from holdfast.protocol.errors import Conflict, Forbidden, HoldfastError, InvalidArgument, NotFound, Overloaded
 from holdfast.protocol.keys import new_key
@@ -37,6 +38,7 @@ from holdfast.protocol.usage import TENANTS_PER_READ_MAX
 from ..admission.limiter import AdminLimiter
 from ..meta.client import MetadataClient
 from ..meta.directory import Directory
+from .cluster import ClusterAdmin
 from .locks import LockAdmin
 from .usage import UsageAdmin, is_key_shown
 
@@ -66,6 +68,7 @@ class Administration:
         usage_admin: UsageAdmin,
         deadlocks: Callable[[int, str], list[DeadlockInfo]],
         health: Callable[[int], Awaitable[asked.ClusterHealth]],
+        cluster_admin: ClusterAdmin,
     ) -> None:
         self._directory = directory
         self._admin_limiter = admin_limiter
@@ -75,6 +78,7 @@ class Administration:
         self._usage_admin = usage_admin
         self._deadlocks = deadlocks
         self._health = health
+        self._cluster_admin = cluster_admin
         self.meters = directory.meters
         self._in_flight = 0
         self._handlers: dict[type, Callable[[Any, _Call], Awaitable[AdminResult]]] = {
@@ -102,6 +106,7 @@ class Administration:
             asked.ListContended: self._contended,
             asked.ListDeadlocks: self._list_deadlocks,
             asked.UnmarkLock: self._unmark,
+            **dict.fromkeys(get_args(ClusterRequest), self._shape),
         }
 
     async def execute(
@@ -123,7 +128,9 @@ class Administration:
         if len(number) not in (0, CHANGE_ID_BYTES):
             raise InvalidArgument(f"request id must be {CHANGE_ID_BYTES} bytes, got {len(number)}")
         request = understood(request)
-        if not isinstance(request, asked.ShowStatus):  # The status is needed most while the meta group is down.
+        if not isinstance(
+            request, asked.ShowStatus | ShowCluster
+        ):  # These are needed most while the meta group is down.
             self._directory.check_fresh()
         self._in_flight += 1
         try:
@@ -270,6 +277,10 @@ class Administration:
             raise
         ended(f"level {reached.level}")
         return reached
+
+    async def _shape(self, request: ClusterRequest, call: _Call) -> AdminResult:
+        _operator(call)
+        return await self._cluster_admin.execute(call.principal, request, call.address, call.number)
 
     async def _audit(self, request: asked.ListAudit, call: _Call) -> asked.AuditList:
         check_permission(call.principal, KeyRole.ADMIN, "")

@@ -11,6 +11,7 @@ from typing import Any
 import msgspec
 
 from holdfast.protocol.frames import encode
+from holdfast.protocol.layout import Layout
 from holdfast.protocol.levels import HARDENED, KNOWN
 from holdfast.protocol.limits import PROTOCOL_VERSION
 from holdfast.protocol.messages import (
@@ -112,6 +113,11 @@ class NodeConnections:
     @property
     def addresses(self) -> dict[int, str]:
         return self._book.current
+
+    @property
+    def layout(self) -> Layout | None:
+        """The newest layout that a node has passed on, or None if the cluster is as it was formed."""
+        return self._book.layout
 
     def up(self) -> dict[int, bool]:
         """Return whether each node is connected."""

@@ -9,6 +9,7 @@ import msgspec
 
 from holdfast.protocol import administration as asked
 from holdfast.protocol.changes import DeleteTenant, ResumeTenant, RevokeKey, SuspendTenant
+from holdfast.protocol.cluster import SetCluster, ShowCluster
 from holdfast.v1 import admin_pb2 as pb
 
 from ..operations import Caller, Operations
@@ -48,6 +49,8 @@ class AdminService:
             "ListContendedLocks": self.list_contended,
             "ListDeadlocks": self.list_deadlocks,
             "UnmarkLock": self.unmark,
+            "GetCluster": self.get_cluster,
+            "UpdateCluster": self.update_cluster,
         }
 
     async def _ask(self, caller: Caller, request: asked.AdminRequest) -> Any:
@@ -151,6 +154,16 @@ class AdminService:
         end = asked.EndSession(message.session_id, message.tenant, message.reason)
         await self._change(caller, message.request_id, end)
         return pb.EndTenantSessionResponse()
+
+    # The shape of the cluster.
+
+    async def get_cluster(self, caller: Caller, message: pb.GetClusterRequest) -> pb.GetClusterResponse:
+        return pb.GetClusterResponse(cluster=msgspec.to_builtins(await self._ask(caller, ShowCluster())))
+
+    async def update_cluster(self, caller: Caller, message: pb.UpdateClusterRequest) -> pb.UpdateClusterResponse:
+        request = SetCluster(message.replicas if message.HasField("replicas") else None)
+        changed = await self._change(caller, message.request_id, request)
+        return pb.UpdateClusterResponse(cluster=msgspec.to_builtins(changed))
 
     # Status, usage and the audit log.
 

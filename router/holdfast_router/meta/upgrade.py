@@ -26,6 +26,7 @@ RETRY_S: Final = 0.1
 class _Group(msgspec.Struct):
     group: int
     level: int = OLDEST
+    has_state: bool = True
 
 
 class _Node(msgspec.Struct):
@@ -53,7 +54,7 @@ class Upgrade:
             OutcomeUnknown: The upgrade failed after it had started.
         """
         nodes = await self._nodes()
-        before = min(group.level for node in nodes.values() for group in node.groups)
+        before = min(group.level for node in nodes.values() for group in node.groups if group.has_state)
         # First record on every node's disk that the new level is required, because an older release would skip log
         # entries that it does not understand.
         first, *others = nodes

@@ -185,7 +185,7 @@ class Watches:
 
     def _refused(self, watch: _Watch, refusal: Refusal) -> None:
         watch.node, watch.active = 0, False
-        if refusal.code == Code.NOT_LEADER:
+        if refusal.code in (Code.NOT_LEADER, Code.NO_SUCH_GROUP):
             return  # The watch is registered with the next leader as soon as that leader is known.
         for seat in list(watch.seats):
             self.end(*seat)

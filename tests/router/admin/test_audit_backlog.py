@@ -42,6 +42,7 @@ class Router:
             deadlocks=cast(Any, None),
             peers=Peers("router"),
             handovers=cast(Any, None),
+            shape=cast(Any, None),
             health=cast(Any, None),
         )
         self._caller = ClientConnection(Connection(lambda c, k, g, r, body: None, lambda c, e: None))

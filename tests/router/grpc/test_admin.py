@@ -85,3 +85,12 @@ async def test_quota_too_large_for_wire_format_is_rejected(operator: Api) -> Non
     for quotas in (pb.Quotas(ttl=Duration(seconds=2**63 - 1)), pb.Quotas(rate=2**64 - 1)):
         answer = await refused(operator.admin("UpdateTenant", pb.UpdateTenantRequest(tenant="default", quotas=quotas)))
         assert answer.status == grpc.StatusCode.INVALID_ARGUMENT
+
+
+async def test_shape_of_the_cluster_is_shown_and_changed(operator: Api) -> None:
+    shown = (await operator.admin("GetCluster", pb.GetClusterRequest())).cluster
+    assert sum(group.slots for group in shown.groups) == 4096
+    changed = await operator.admin("UpdateCluster", pb.UpdateClusterRequest(replicas=shown.wanted.replicas))
+    assert changed.cluster.wanted == shown.wanted
+    empty = await refused(operator.admin("UpdateCluster", pb.UpdateClusterRequest()))
+    assert empty.status == grpc.StatusCode.INVALID_ARGUMENT

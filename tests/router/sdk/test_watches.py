@@ -126,7 +126,8 @@ def test_watch_moves_to_new_leader_and_old_leader_is_ignored(router: Router) -> 
     assert sdk.take() == [(10, True, [])]
 
 
-def test_watch_waits_until_group_has_leader(router: Router) -> None:
+@pytest.mark.parametrize("code", [Code.NOT_LEADER, Code.NO_SUCH_GROUP])
+def test_watch_waits_until_group_has_leader(router: Router, code: Code) -> None:
     sdk = Sdk()
     router.watches.led(1, 0)
     router.watches.begin(sdk, 1, 10, 1, NAME)
@@ -138,7 +139,7 @@ def test_watch_waits_until_group_has_leader(router: Router) -> None:
     router.watches.led(1, 7)
     assert router.take() == [(7, True)]
     request = router.watches._next_request
-    router.say(7, request, refusal=Refusal(Code.NOT_LEADER, "no more"))
+    router.say(7, request, refusal=Refusal(code, "no more"))
     assert sdk.refused == []
     router.watches.led(1, 8)
     assert router.take() == [(8, True)]

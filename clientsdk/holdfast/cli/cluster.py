@@ -1,0 +1,203 @@
+"""``holdfast cluster``: shows and changes the shape of a running cluster."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Iterable, Iterator
+from typing import Annotated, Final
+
+import typer
+
+from holdfast.admin import Admin
+from holdfast.protocol.cluster import ClusterInfo, GroupInfo, NodeInfo, Waiting
+from holdfast.protocol.layout import REPLICA_COUNTS
+
+from .admin import ask
+from .confirmation import Yes, confirm, require_terminal
+from .durations import seconds
+from .exits import Exit, Stop
+from .output import Json, duration, note, print_json, print_rows, printable
+
+META_GROUP: Final = 0
+TIMEOUT: Final = "10m"
+GOES_ON: Final = "the cluster continues by itself: follow it with 'holdfast cluster wait'"
+
+Timeout = Annotated[str, typer.Option(metavar="DURATION", help="How long to wait for the cluster to settle.")]
+NoWait = Annotated[bool, typer.Option("--no-wait", help="Return once the change is recorded.")]
+
+cluster = typer.Typer(no_args_is_help=True, help="Show or change the replicas of a running cluster.")
+
+
+@cluster.command()
+def show(as_json: Json = False) -> int:
+    """Show the nodes, the members of each group, and what the controller is waiting for.
+
+    This requires the operator key. It also works while groups have no leader.
+    """
+    state = ask(lambda admin: admin.cluster())
+    if as_json:
+        print_json(state)
+        return Exit.OK
+    print(_summary(state), end="\n\n")
+    print_rows(("node", "address", "zone", "state", "health", "replicas", "leads"), map(_node_row, state.nodes))
+    print()
+    print_rows(("group", "leader", "voters", "learners", "slots"), map(_group_row, state.groups))
+    if state.waiting:
+        print("", *map(_obstacle, state.waiting), sep="\n")
+    _warn(state)
+    return Exit.OK
+
+
+@cluster.command()
+def wait(timeout: Timeout = TIMEOUT, as_json: Json = False) -> int:
+    """Wait until every group has its wanted replicas, and show the progress.
+
+    The exit code is 75 if the cluster has not settled in time.
+    """
+    return _wait(_timeout_s(timeout), _Progress(), as_json=as_json)
+
+
+@cluster.command(name="set")
+def set_(
+    replicas: Annotated[
+        int | None, typer.Option(metavar="1|3|5", help="Number of replicas of each lock group.")
+    ] = None,
+    yes: Yes = False,
+    no_wait: NoWait = False,
+    timeout: Timeout = TIMEOUT,
+    as_json: Json = False,
+) -> int:
+    """Change the shape of the cluster while it serves, and wait until the change is complete.
+
+    This requires the operator key. The change continues if this command is interrupted. The exit code is 1 if the
+    change is refused, and 75 if the cluster has not settled in time.
+    """
+    if replicas is None:
+        raise typer.BadParameter("nothing to change: pass --replicas")
+    if replicas not in REPLICA_COUNTS:
+        raise typer.BadParameter(f"must be 1, 3 or 5, got {replicas}", param_hint="--replicas")
+    return change(
+        lambda admin: admin.set_cluster(replicas=replicas),
+        None if yes else lambda state: _replica_consequences(state, replicas),
+        no_wait=no_wait,
+        timeout=timeout,
+        as_json=as_json,
+    )
+
+
+def _replica_consequences(state: ClusterInfo, replicas: int) -> str:
+    text = f"Each lock group of cluster {state.cluster} will have {_count(replicas, 'replica')}"
+    if replicas == state.wanted.replicas:
+        return f"{text}, as before."
+    tolerance = f"keeps serving without {replicas // 2} of its nodes"
+    risk = "stops when its node is down, and is lost with that node's disk"
+    return f"{text} instead of {state.wanted.replicas}.\nA group then {tolerance if replicas > 1 else risk}."
+
+
+def change(
+    request: Callable[[Admin], Awaitable[ClusterInfo]],
+    consequences: Callable[[ClusterInfo], str] | None,
+    *,
+    no_wait: bool,
+    timeout: str,
+    as_json: bool,
+) -> int:
+    """Make a change, wait until the cluster has settled, and return the exit code.
+
+    ``consequences`` returns the text that the user must confirm first. With None, nobody is asked.
+    """
+    timeout_s = _timeout_s(timeout)
+    if consequences is not None:
+        require_terminal()
+        confirm(consequences(ask(lambda admin: admin.cluster())))
+    state = ask(request)
+    if no_wait:
+        _print_result(state, as_json=as_json)
+        return Exit.OK
+    return _wait(timeout_s, _Progress(state), as_json=as_json)
+
+
+def _timeout_s(text: str) -> float:
+    return max(seconds(text, "--timeout"), 0.001)  # With 0, the cluster is checked once.
+
+
+def _wait(timeout_s: float, progress: _Progress, *, as_json: bool) -> int:
+    try:
+        state = ask(lambda admin: admin.wait_until_settled(timeout_s, on_progress=progress.show))
+    except KeyboardInterrupt:
+        note(GOES_ON)
+        raise
+    _print_result(state, as_json=as_json)
+    if not state.settled:
+        obstacles = "".join(f"{_obstacle(each)}; " for each in state.waiting)
+        raise Stop(Exit.NOT_HAD, f"not settled after {duration(timeout_s * 1000)}: {obstacles}{GOES_ON}")
+    return Exit.OK
+
+
+class _Progress:
+    """Prints on standard error what has changed since the previous state of the cluster."""
+
+    def __init__(self, first: ClusterInfo | None = None) -> None:
+        self._voters = {group.group: group.voters for group in first.groups} if first else {}
+        self._obstacles: list[Waiting] = []
+
+    def show(self, state: ClusterInfo) -> None:
+        for line in self._news(state):
+            note(line)
+        self._voters = {group.group: group.voters for group in state.groups}
+        self._obstacles = state.waiting
+
+    def _news(self, state: ClusterInfo) -> Iterator[str]:
+        for group in state.groups:
+            if group.voters != self._voters.get(group.group, group.voters):
+                yield f"{_group_name(group.group)} now has the voters {_listed(group.voters)}"
+        yield from (_obstacle(each) for each in state.waiting if each not in self._obstacles)
+
+
+def _print_result(state: ClusterInfo, *, as_json: bool) -> None:
+    if as_json:
+        print_json(state)
+    else:
+        print(_summary(state))
+        _warn(state)
+
+
+def _warn(state: ClusterInfo) -> None:
+    for warning in state.warnings:
+        note(f"warning: {printable(warning)}")
+
+
+def _summary(state: ClusterInfo) -> str:
+    wanted = state.wanted
+    shape = f"{_count(wanted.groups, 'lock group')} with {_count(wanted.replicas, 'replica')}"
+    leaders = f", leaders in {printable(wanted.leader_zone)}" if wanted.leader_zone else ""
+    return (
+        f"cluster {state.cluster} {'is settled' if state.settled else 'is not settled yet'}: "
+        f"{_count(len(state.nodes), 'node')}, {shape}{leaders}, level {state.level}"
+    )
+
+
+def _node_row(node: NodeInfo) -> tuple[object, ...]:
+    health = "down" if not node.up else "slow" if node.slow else "up"
+    return node.node, node.address, node.zone or "-", node.state, health, node.replicas, node.leads
+
+
+def _group_row(group: GroupInfo) -> tuple[object, ...]:
+    slots = str(group.slots) if group.slots == group.wanted_slots else f"{group.slots} of {group.wanted_slots}"
+    name, slots = ("meta", "-") if group.group == META_GROUP else (str(group.group), slots)
+    return name, group.leader or "-", _listed(group.voters), _listed(group.learners), slots
+
+
+def _obstacle(waiting: Waiting) -> str:
+    return f"{_group_name(waiting.group)} is waiting: {printable(waiting.detail)}"
+
+
+def _group_name(group: int) -> str:
+    return "the meta group" if group == META_GROUP else f"group {group}"
+
+
+def _listed(nodes: Iterable[int]) -> str:
+    return ",".join(map(str, nodes)) or "-"
+
+
+def _count(number: int, noun: str) -> str:
+    return f"{number} {noun}{'' if number == 1 else 's'}"

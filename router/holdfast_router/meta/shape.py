@@ -1,0 +1,146 @@
+"""Describes the shape of the cluster for ``holdfast cluster show``.
+
+The description is the controller's view. While there is no controller, the router derives one from the nodes' status.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import struct
+from collections import Counter
+from collections.abc import Awaitable, Callable, Mapping
+from typing import Final
+
+import msgspec
+
+from holdfast.protocol.cluster import ClusterInfo, GroupInfo, NodeInfo, Waiting, WantedInfo
+from holdfast.protocol.layout import ControllerView, Layout, genesis_layout
+from holdfast.protocol.levels import HARDENED, OLDEST
+from holdfast.protocol.messages import MetaRecord
+from holdfast.protocol.status import ClusterStatus
+
+from ..dispatch.groups import META_GROUP, Groups
+from ..dispatch.nodes import NodeConnections
+from .directory import Directory
+
+RESPONSE_S: Final = 1.0
+"""The timeout for the response of the controller's node."""
+NOTICE_S: Final = 2.0
+"""The time for which the response to a change waits until the controller's view includes that change."""
+RETRY_S: Final = 0.05
+
+
+class Shape:
+    """Fetches the controller's view, but never presents one from before a change that this router has made.
+
+    ``status`` returns the full status of the cluster.
+    """
+
+    def __init__(
+        self,
+        directory: Directory,
+        node_connections: NodeConnections,
+        groups: Groups,
+        status: Callable[[], Awaitable[object]],
+    ) -> None:
+        self._directory = directory
+        self._node_connections = node_connections
+        self._groups = groups
+        self._status = status
+        self._changed_version = 0
+        """The version of the meta record with the last change of the shape that was made through this router."""
+
+    async def show(self) -> ClusterInfo:
+        return await self._describe(await self._controller_view())
+
+    async def after_change(self, version: int) -> ClusterInfo:
+        """Describe the cluster once the controller has seen the meta record ``version``, or after ``NOTICE_S``."""
+        self._changed_version = max(self._changed_version, version)
+        clock = asyncio.get_running_loop().time
+        deadline = clock() + NOTICE_S
+        while (view := await self._controller_view()) is None and clock() < deadline:  # noqa: ASYNC110 - polls a node
+            await asyncio.sleep(RETRY_S)
+        return await self._describe(view)
+
+    async def _describe(self, view: ControllerView | None) -> ClusterInfo:
+        view = view or await self._own_view()
+        return describe(view, self._record, self._node_connections.addresses)
+
+    @property
+    def _record(self) -> MetaRecord:
+        assert self._directory.record is not None, "callers are authenticated with the record"
+        return self._directory.record
+
+    async def _controller_view(self) -> ControllerView | None:
+        status = await self._node_connections.status(self._groups.leaders.get(META_GROUP, 0), RESPONSE_S)
+        if status is None or status.get("view") is None:
+            return None
+        view = msgspec.convert(status["view"], ControllerView)
+        return view if view.record_version >= self._changed_version else None
+
+    async def _own_view(self) -> ControllerView:
+        report, record = msgspec.convert(await self._status(), ClusterStatus), self._record
+        layout = self._node_connections.layout or genesis_layout(record.nodes, record.groups)
+        return view_without_controller(report, layout, record.version)
+
+
+def view_without_controller(report: ClusterStatus, layout: Layout, record_version: int) -> ControllerView:
+    """Derive a view from the status of the nodes. It counts as settled only below the level that allows changes."""
+    leaders = report.leaders()
+    levels = [group.level for node in report.nodes for group in node.groups if group.group == META_GROUP]
+    level = max([HARDENED if layout.version else OLDEST, *levels])
+    waiting = tuple(
+        Waiting(each.group, "no_leader", f"it has no leader: start a majority of nodes {_listed(each.voters)}")
+        for each in layout.groups
+        if each.group not in leaders
+    )
+    up = tuple(node.node for node in report.nodes if node.up)
+    slow = tuple(node.node for node in report.nodes if node.slow)
+    return ControllerView(layout, record_version, level, up, slow, leaders, waiting, level < HARDENED and not waiting)
+
+
+def _listed(nodes: tuple[int, ...]) -> str:
+    return ", ".join(map(str, nodes))
+
+
+def describe(view: ControllerView, record: MetaRecord, addresses: Mapping[int, str]) -> ClusterInfo:
+    """Convert a view to the public format."""
+    layout = view.layout
+    slots = Counter(group for (group,) in struct.iter_unpack("<H", record.table.groups))
+    votes = Counter(node for group in layout.groups for node in group.voters)
+    leads = Counter(view.leaders.values())
+    nodes = [
+        NodeInfo(
+            node=each.node,
+            address=addresses.get(each.node, ""),
+            zone="",
+            state=each.state,
+            up=each.node in view.up,
+            slow=each.node in view.slow,
+            replicas=votes[each.node],
+            leads=leads[each.node],
+        )
+        for each in sorted(layout.nodes, key=lambda each: each.node)
+    ]
+    groups = [
+        GroupInfo(
+            group=each.group,
+            leader=view.leaders.get(each.group, 0),
+            voters=list(each.voters),
+            learners=sorted(each.newcomers),
+            slots=slots[each.group],
+            wanted_slots=slots[each.group],
+        )
+        for each in layout.groups
+    ]
+    return ClusterInfo(
+        cluster=record.cluster,
+        level=view.level,
+        settled=view.settled,
+        wanted=WantedInfo(len(groups) - 1, layout.replicas, ""),
+        nodes=nodes,
+        groups=groups,
+        waiting=list(view.waiting),
+        join_tokens=[],
+        warnings=list(view.warnings),
+    )

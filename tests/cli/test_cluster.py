@@ -1,0 +1,141 @@
+"""Tests the output, prompts and exit codes of ``holdfast cluster`` against a scripted router."""
+
+import io
+import json
+
+import pytest
+from msgspec.structs import replace
+
+from holdfast import admin
+from holdfast.cli.program import run_program
+from holdfast.errors import Conflict, OutcomeUnknown, Unavailable
+from holdfast.protocol.cluster import ClusterInfo, GroupInfo, NodeInfo, SetCluster, ShowCluster, Waiting, WantedInfo
+from tests.support.tenants import TENANT_KEY
+
+NODES = [NodeInfo(number, f"10.0.0.{number}:7001", "", "active", number != 3, False, 2, 1) for number in (1, 2, 3)]
+GROUPS = [GroupInfo(0, 1, [1, 2, 3], [], 0, 0), GroupInfo(1, 2, [1, 2, 3], [], 4096, 4096)]
+SETTLED = ClusterInfo("c1", 5, True, WantedInfo(1, 3, ""), NODES, GROUPS, [], [], [])
+GROWING = replace(
+    SETTLED,
+    settled=False,
+    groups=[GROUPS[0], replace(GROUPS[1], voters=[1, 2], learners=[3])],
+    waiting=[Waiting(1, "node_down", "node 3 is down")],
+)
+
+
+class Router:
+    """Gives its responses in order, and then repeats the last one."""
+
+    def __init__(self):
+        self.responses = [SETTLED]
+        self.requests = []
+
+    async def respond(self, request, kind):
+        self.requests.append(request)
+        response = self.responses.pop(0) if len(self.responses) > 1 else self.responses[0]
+        if isinstance(response, BaseException):
+            raise response
+        return response
+
+
+@pytest.fixture
+def router(monkeypatch):
+    async def connected(self):
+        pass
+
+    router = Router()
+    monkeypatch.setenv("HOLDFAST_URL", "holdfast://127.0.0.1:1")
+    monkeypatch.setenv("HOLDFAST_OPERATOR_KEY", TENANT_KEY)
+    monkeypatch.setattr(admin.Admin, "open", connected)
+    monkeypatch.setattr(admin.Admin, "_request", router.respond)
+    monkeypatch.setattr(admin, "POLL_S", 0)
+    return router
+
+
+def type_in_terminal(monkeypatch, text):
+    stdin = io.StringIO(text)
+    stdin.isatty = lambda: True
+    monkeypatch.setattr("sys.stdin", stdin)
+
+
+def test_show_prints_nodes_groups_and_obstacles(router, capfd):
+    router.responses = [replace(GROWING, warnings=["a \x1b[31m warning"])]
+    assert run_program(["cluster", "show"]) == 0
+    out, err = capfd.readouterr()
+    lines = [" ".join(line.split()) for line in out.splitlines()]
+    assert lines[0] == "cluster c1 is not settled yet: 3 nodes, 1 lock group with 3 replicas, level 5"
+    assert {"3 10.0.0.3:7001 - active down 2 1", "meta 1 1,2,3 - -", "1 2 1,2 3 4096"} <= set(lines)
+    assert lines[-1] == "group 1 is waiting: node 3 is down"
+    assert err == "holdfast: warning: a \ufffd[31m warning\n"
+
+
+def test_json_has_the_documented_fields(router, capfd):
+    router.responses = [GROWING]
+    assert run_program(["cluster", "show", "--json"]) == 0
+    shown = json.loads(capfd.readouterr().out)
+    assert " ".join(shown) == "cluster level settled wanted nodes groups waiting join_tokens warnings"
+    assert " ".join(shown["wanted"]) == "groups replicas leader_zone"
+    assert " ".join(shown["nodes"][0]) == "node address zone state up slow replicas leads"
+    assert " ".join(shown["groups"][0]) == "group leader voters learners slots wanted_slots"
+    assert " ".join(shown["waiting"][0]) == "group reason detail"
+
+
+def test_set_shows_each_step_once_and_outlasts_a_failing_router(router, capfd):
+    router.responses = [GROWING, GROWING, OutcomeUnknown("lost"), Unavailable("down"), GROWING, SETTLED]
+    assert run_program(["cluster", "set", "--replicas", "3", "--yes", "--json"]) == 0
+    out, err = capfd.readouterr()
+    assert json.loads(out)["settled"]
+    assert err.splitlines() == [
+        "holdfast: group 1 is waiting: node 3 is down",
+        "holdfast: group 1 now has the voters 1,2,3",
+    ]
+    assert router.requests == [SetCluster(3), *[ShowCluster()] * 5]
+
+
+def test_no_wait_returns_once_the_change_is_recorded(router):
+    router.responses = [GROWING]
+    assert run_program(["cluster", "set", "--replicas", "3", "--yes", "--no-wait"]) == 0
+    assert router.requests == [SetCluster(3)]
+
+
+@pytest.mark.parametrize(
+    ("response", "code", "message"),
+    [
+        (GROWING, 75, "group 1 is waiting: node 3 is down; the cluster continues by itself"),
+        (Unavailable("no router responded"), 69, "no router responded"),
+        (KeyboardInterrupt(), 130, "follow it with 'holdfast cluster wait'"),
+    ],
+)
+def test_wait_that_ends_early_says_why(router, capfd, response, code, message):
+    router.responses = [response]
+    assert run_program(["cluster", "wait", "--timeout", "0"]) == code
+    assert message in capfd.readouterr().err
+
+
+def test_refused_change_exits_with_1(router, capfd):
+    router.responses = [Conflict("add 2 nodes first")]
+    assert run_program(["cluster", "set", "--replicas", "5", "--yes"]) == 1
+    assert "add 2 nodes first" in capfd.readouterr().err
+
+
+@pytest.mark.parametrize(
+    ("arguments", "message"),
+    [
+        (["--yes"], "nothing to change"),
+        (["--replicas", "2", "--yes"], "must be 1, 3 or 5, got 2"),
+        (["--replicas", "3", "--yes", "--timeout", "soon"], "not a duration"),
+        (["--replicas", "3"], "confirm with --yes"),
+    ],
+)
+def test_bad_usage_sends_no_request(router, capfd, arguments, message):
+    assert run_program(["cluster", "set", *arguments]) == 64
+    assert message in capfd.readouterr().err
+    assert not router.requests
+
+
+@pytest.mark.parametrize(("typed", "is_changed"), [("y\n", True), ("\n", False)])
+def test_change_is_made_only_if_the_user_confirms_it(router, monkeypatch, capfd, typed, is_changed):
+    type_in_terminal(monkeypatch, typed)
+    assert (run_program(["cluster", "set", "--replicas", "1"]) == 0) == is_changed
+    assert "1 replica instead of 3.\nA group then stops when its node is down" in capfd.readouterr().err
+    assert (SetCluster(1) in router.requests) == is_changed

@@ -1,0 +1,85 @@
+"""Tests the requests that show and change the shape of a cluster."""
+
+import pytest
+from msgspec import to_builtins
+from msgspec.structs import replace
+
+from holdfast.errors import Conflict, Forbidden, InvalidArgument
+from holdfast.protocol.cluster import SetCluster, ShowCluster, WantedInfo
+from holdfast.protocol.layout import ControllerView, GroupLayout, Layout, NodeLayout
+from holdfast.protocol.messages import GroupRole
+from holdfast.protocol.status import ClusterStatus, GroupStatus, NodeStatus, RouterStatus
+from holdfast.protocol.tenants import OPERATOR, KeyRole, Principal
+from holdfast_router.admin.cluster import ClusterAdmin
+from holdfast_router.dispatch.groups import Groups
+from holdfast_router.meta import shape
+from holdfast_router.meta.directory import Directory
+from tests.support.tenants import meta_of
+
+
+async def test_operator_sees_the_shape_and_a_tenant_does_not(node, router):
+    shown = await router.operations.administer(node.caller(router, node.operator_key), SetCluster(1))
+    assert shown.wanted == WantedInfo(2, 1, "")
+    assert [(each.node, each.up, each.replicas, each.leads) for each in shown.nodes] == [(1, True, 3, 3)]
+    assert [(each.voters, each.slots) for each in shown.groups] == [([1], 0), ([1], 2048), ([1], 2048)]
+    for request in (ShowCluster(), SetCluster(1)):
+        with pytest.raises(Forbidden, match="operator key"):
+            await router.operations.administer(node.caller(router), request)
+
+
+@pytest.mark.parametrize(
+    ("replicas", "error", "message"),
+    [(None, InvalidArgument, "changes nothing"), (2, InvalidArgument, "1, 3 or 5, got 2"), (3, Conflict, "node")],
+)
+async def test_impossible_change_is_refused(node, router, replicas, error, message):
+    with pytest.raises(error, match=message):
+        await router.operations.administer(node.caller(router, node.operator_key), SetCluster(replicas))
+
+
+async def test_no_change_is_sent_to_the_meta_group_before_the_upgrade():
+    cluster_admin = ClusterAdmin(None, None, lambda: [GroupRole(0, 1, 1, True, 4)])
+    with pytest.raises(Conflict, match="holdfast upgrade"):
+        await cluster_admin.execute(Principal(OPERATOR, "key", KeyRole.ADMIN), SetCluster(1), "here", b"")
+
+
+class Nodes:
+    """One node, as the router's connections and its status collector show it."""
+
+    def __init__(self, level, *, leads):
+        self.addresses, self.layout, self.view = {1: "a:1"}, None, None
+        self._replicas = [GroupStatus(group, "leader", 1, 1, leads, level=level) for group in (0, 1)]
+
+    async def status(self, node, timeout_s):
+        return {"view": to_builtins(self.view)}
+
+    async def whole(self):
+        return to_builtins(ClusterStatus(RouterStatus("r:1"), [NodeStatus(1, True, groups=self._replicas)]))
+
+    def shape(self):
+        directory = Directory(lambda: 0.0)
+        directory.adopt(meta_of())
+        return shape.Shape(directory, self, Groups(None), self.whole)
+
+
+LAYOUT = Layout(0, 1, (NodeLayout(1, "one"),), (GroupLayout(0, (1,)), GroupLayout(1, (1,))))
+
+
+async def test_view_from_before_a_change_does_not_count_as_settled(monkeypatch):
+    monkeypatch.setattr(shape, "NOTICE_S", 0)
+    nodes = Nodes(5, leads=True)
+    nodes.view = ControllerView(LAYOUT, 7, 5, (1,), (), {0: 1, 1: 1}, (), True)
+    source = nodes.shape()
+    assert (await source.show()).settled
+    assert not (await source.after_change(8)).settled
+    assert not (await source.show()).settled
+    nodes.view = replace(nodes.view, record_version=8)
+    assert (await source.show()).settled
+
+
+@pytest.mark.parametrize(("level", "leads", "settled"), [(4, True, True), (4, False, False), (5, False, False)])
+async def test_shape_is_shown_without_a_controller(level, leads, settled):
+    nodes = Nodes(level, leads=leads)
+    nodes.layout = LAYOUT
+    shown = await nodes.shape().show()
+    assert (shown.level, shown.settled, shown.nodes[0].address) == (level, settled, "a:1")
+    assert [each.reason for each in shown.waiting] == ([] if leads else ["no_leader"] * 2)
