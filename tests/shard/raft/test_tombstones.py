@@ -69,6 +69,7 @@ def test_snapshot_of_later_term_starts_new_log_even_at_lower_index() -> None:
 def test_segment_headers_stay_readable_by_earlier_releases_until_a_replica_is_deleted() -> None:
     disk = SimDisk()
     journal = with_replica(disk)
+    commit(journal)
     assert header_version(disk) == 1
     journal.append_tombstone(2, 9, 5)
     fill_segments(journal)
