@@ -16,6 +16,7 @@ from holdfast.v1 import admin_pb2 as apb
 from holdfast.v1 import locks_pb2 as pb
 from holdfast_router.operations.signed_text import SESSION, Cursor, SessionKey
 from holdfast_shard.machine import LockMachine, MetaMachine, build_entry
+from holdfast_shard.machine.layout import Arrangement, Committed, Wanted
 from holdfast_shard.raft import messages as peers
 from holdfast_shard.raft.journal import Journal
 from holdfast_shard.raft.segments import GroupSummary, Tombstone, encode_checkpoint
@@ -91,6 +92,10 @@ def seeds() -> dict[str, list[bytes]]:
     body = frame(1, section(1, 1, [Op(Kind.ACQUIRE, 1, "a", options=Options(mode=1))]))
     beat: list[peers.Message] = [peers.Append(1, 1, 0, 0, 0, [(1, b"x")]), peers.Beat([(1, 1, 0, 0)])]
     table = messages.SlotTable(1, b"\x01\x00")
+    arrangement = Arrangement(0, (Wanted(1, (2, 3)), Committed(1, (1, 2), 5, 0), Wanted(1, (2,))))
+    arrange = frame(0, section(0, 0, [Op(Kind.ARRANGE, options=Options(change=encode(arrangement)))]))
+    arranged = MetaMachine(META)
+    arranged.apply(1, 1, build_entry(1, 5, [arrange]))
     good = {
         "frame": [frame(1, register), body],
         "answers": [encode(Answers(b"\x05", [0], [0], {0: [2, "why"]}))],
@@ -105,6 +110,7 @@ def seeds() -> dict[str, list[bytes]]:
         "table": [encode(table)],
         "roles": [encode([messages.GroupRole(1, 2, 3, True)])],
         "meta": [encode(META)],
+        "layout": [encode(arranged.layout)],
         "delta": [encode(messages.MetaDelta(1, 2, (tenant_of(2),), (3,)))],
         "beat": [encode(messages.Beat(1, 2))],
         "watch": [encode(messages.WatchRequest("a/", True))],
@@ -143,9 +149,10 @@ def seeds() -> dict[str, list[bytes]]:
             body,
             build_entry(1, 5, [body]),
             frame(1, section(1, 1, _coordination()), caller="key 10.0.0.1"),
+            arrange,
         ],
         "snapshot_rows": [in_pieces(list(_machine().export()))],
-        "meta_rows": [in_pieces(list(MetaMachine(META).export()))],
+        "meta_rows": [in_pieces(list(each.export())) for each in (MetaMachine(META), arranged)],
         "snapshot_file": [_snapshot(), _snapshot()[:-4], _snapshot(VoterList((1, 2), 1, 1))[:-4]],
         "peer_bundle": [peers.encode(peers.Bundle(1, 0, 1, beat))],
         "checkpoint": [

@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterator
 from contextlib import suppress
 from typing import Any, Final, get_args
 
-from holdfast.protocol import administration, changes, frames, messages
+from holdfast.protocol import administration, changes, frames, layout, messages
 from holdfast.protocol.errors import BadMessage, InvalidLockID, TooLarge
 from holdfast.protocol.frames import UNREADABLE, QuotaShare, encode
 from holdfast.protocol.limits import MESSAGE_BYTES_MAX
@@ -41,7 +41,9 @@ from tests.simulation.disk import SimDisk
 Target = Callable[[bytes], None]
 
 GENESIS: Final = Genesis("cluster", 1, tuple(range(4096)), (QuotaShare(1, 1, 1000, 1000, 1000),))
-META: Final = messages.MetaRecord(1, "cluster", (), (), messages.SlotTable(1, b""), ())
+_NODES: Final = tuple(messages.NodeRecord(node, f"host:{node}", f"identity {node}") for node in (1, 2, 3))
+_GROUPS: Final = (messages.GroupRecord(0, (1, 2, 3)), messages.GroupRecord(1, (1,)))
+META: Final = messages.MetaRecord(1, "cluster", _NODES, _GROUPS, messages.SlotTable(1, b""), ())
 _LENGTH: Final = struct.Struct("<I")
 
 
@@ -146,6 +148,7 @@ def machine(data: bytes) -> None:
         meta.apply(1, 1, data)
     meta.apply(2, 1, build_entry(1, 5, [data]))
     meta.read(data)
+    MetaMachine(META).restore(meta.export())
 
 
 def snapshot_rows(data: bytes) -> None:
@@ -257,6 +260,7 @@ TARGETS: Final[dict[str, Target]] = {
     "table": _msgpack(messages.decode_table),
     "roles": _msgpack(messages.decode_roles),
     "meta": _msgpack(messages.decode_meta),
+    "layout": _msgpack(layout.decode_layout),
     "delta": _msgpack(messages.decode_delta),
     "beat": _msgpack(messages.decode_beat),
     "watch": _msgpack(messages.decode_watch),

@@ -35,9 +35,9 @@ _BOUNDS = Selection(("tests/shard/machine/test_tenant_bounds.py",))
 _WIRE = Selection(("tests/protocol/test_wire.py",))
 
 
-def _forgets_what_it_made(self: Tenancy, change: Change, version: int) -> tuple[Changed, bool]:
+def _forgets_what_it_made(self: Tenancy, change: Change, *context: Any) -> tuple[Changed, bool]:
     self._answers.clear()
-    return _CHANGE(self, change, version)
+    return _CHANGE(self, change, *context)
 
 
 def _believes_itself_fresh(self: Directory, beat: Beat) -> None:

@@ -14,11 +14,12 @@ from holdfast.protocol.changes import (
     Changed,
     CreateTenant,
 )
-from holdfast.protocol.frames import Kind, Options, Status, decode_answer_list, encode
+from holdfast.protocol.frames import Answers, Kind, Options, Status, decode_answer_list, encode
 from holdfast.protocol.levels import NEWEST
-from holdfast.protocol.messages import MetaRecord
+from holdfast.protocol.messages import GroupRecord, MetaRecord, NodeRecord
 from holdfast.protocol.tenants import PLANS, ApiKey, KeyRole, Quotas, Tenant
 from holdfast_shard.machine import MetaMachine, build_entry
+from holdfast_shard.machine.layout import Arrangement, Record
 from tests.shard.machine.driver import Op, frame, section
 from tests.support.tenants import OPERATOR_KEY, TENANT_KEY, key_of, key_text, meta_of
 
@@ -32,11 +33,19 @@ class Meta:
         self.machine.apply(1, 1, None)
         self.made = 0
 
-    def send(self, change: Change) -> Changed:
-        op = Op(Kind.CHANGE, options=Options(change=encode(change)))
+    def write(self, kind: Kind, body: object) -> Answers:
+        op = Op(kind, options=Options(change=encode(body)))
         payload = build_entry(1, 10, [frame(0, section(0, 0, [op]))])
         result = self.machine.apply(self.machine.applied_index + 1, 1, payload)
         (answers,) = decode_answer_list(result.answers[0])
+        return answers
+
+    def arrange(self, *records: Record, planned_on: int | None = None) -> int:
+        version = self.machine.layout.version if planned_on is None else planned_on
+        return self.write(Kind.ARRANGE, Arrangement(version, records)).statuses[0]
+
+    def send(self, change: Change) -> Changed:
+        answers = self.write(Kind.CHANGE, change)
         changed = msgspec.convert(answers.details[0], Changed)
         assert (answers.statuses[0] == Status.OK) == (changed.code == 0)
         return changed
@@ -72,6 +81,15 @@ class Meta:
         assert list(answers.statuses) == [Status.OK]
         records, cursor = answers.details[0]
         return {"seqs": [record[0] for record in records], "cursor": cursor, "records": records}
+
+
+def record_with(nodes: int, *members: tuple[int, ...]) -> MetaRecord:
+    """Return a cluster record with this many nodes, and with groups that have these members."""
+    return msgspec.structs.replace(
+        meta_of(),
+        nodes=tuple(NodeRecord(node, f"host-{node}:7001", f"identity-{node}") for node in range(1, nodes + 1)),
+        groups=tuple(GroupRecord(group, each) for group, each in enumerate(members)),
+    )
 
 
 def create(name: str = "acme", key: ApiKey | None = None, quotas: Quotas = QUOTAS) -> CreateTenant:

@@ -8,7 +8,7 @@ from collections import Counter, deque
 import pytest
 from msgspec.structs import replace
 
-from holdfast_shard.node.control_messages import History, NodeReport, ReplicaReport, Transfer
+from holdfast_shard.node.control_messages import History, NodeReport, ReplicaReport, Steps, Transfer
 from holdfast_shard.node.executor import RecentMedian
 from holdfast_shard.node.planning import choose_steps
 
@@ -50,6 +50,12 @@ def settle(leaders, members=None):
             rounds.setdefault(second, []).append(transfer)
         history = History({}, {group: age_s + 1 for group, age_s in steps.history.moved_s.items()})
     raise AssertionError("the leaders never settle")
+
+
+def test_group_whose_voters_are_changing_does_not_move_for_balance():
+    steps = choose_steps(reports_of([1, 1, 1]), History(), changing={0, 2})
+    assert [each.group for each in steps.transfers] == [1]
+    assert choose_steps(reports_of([1, 1, 1]), History(), changing={0, 1, 2}) == Steps()
 
 
 @pytest.mark.parametrize("groups", [2, 3, 4, 9, 25])

@@ -1,0 +1,50 @@
+"""Seeded bugs of the layout in the meta group, and of the controller's steps that change voters."""
+
+from __future__ import annotations
+
+from msgspec.structs import replace
+
+from holdfast_shard.machine import layout
+from holdfast_shard.machine.layout import Committed, LayoutState
+from holdfast_shard.node import membership
+from holdfast_shard.node.membership import MembershipPlan
+from holdfast_shard.node.placement import _Placement
+
+from .mutant import Apply, Mutant, Promise, Selection, patch
+
+_MACHINE = Selection(("tests/shard/machine/test_layout.py",))
+_PLANNER = Selection(("tests/shard/node/test_membership.py",))
+_ARRANGE, _WITH_WANTED = LayoutState.arrange, layout._with_wanted
+
+
+def _ignores_the_version(self, arrangement, version):
+    return _ARRANGE(self, replace(arrangement, planned_on=self.current.version), version)
+
+
+def _ignores_the_index(self, arrangement, version):
+    records = [
+        replace(each, index=each.index + 100) if isinstance(each, Committed) and each.index <= recorded.index else each
+        for each in arrangement.records
+        for recorded in [self.current.group(each.group) or self.current.groups[0]]
+    ]
+    return _ARRANGE(self, replace(arrangement, records=tuple(records)), version)
+
+
+def _withdraws_at_once(group, wanted, version):
+    return replace(_WITH_WANTED(group, wanted, version), withdrawing={})
+
+
+def _mutant(name: str, apply: Apply, catcher: Selection = _PLANNER) -> Mutant:
+    return Mutant(f"layout: {name}", Promise.KEPT, apply, (catcher,))
+
+
+MUTANTS = (
+    _mutant("a deposed controller's records count", patch(LayoutState, "arrange", _ignores_the_version), _MACHINE),
+    _mutant("an earlier list of voters is recorded", patch(LayoutState, "arrange", _ignores_the_index), _MACHINE),
+    _mutant("a newcomer is withdrawn at once", patch(layout, "_with_wanted", _withdraws_at_once)),
+    _mutant("any new list ends a withdrawal", patch(layout, "_may_be_promoted", lambda *_: False), _MACHINE),
+    _mutant("a newcomer with an old layout is promoted", patch(MembershipPlan, "knows_its_replica", lambda *_: True)),
+    _mutant("a voter is removed before its replacement", patch(membership, "_has_surplus", lambda g, _: g.outgoing)),
+    _mutant("a group waits at an even size", patch(membership, "_needed_together", lambda _: 1)),
+    _mutant("an unreachable voter is kept", patch(_Placement, "_replace_unreachable", lambda *_: None)),
+)
