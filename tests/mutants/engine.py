@@ -37,9 +37,9 @@ def _counts_everybody(self: Replication, now: float) -> None:
 def _counts_every_term(self: Engine, now: float) -> bool:
     """Commit by counting replicas, regardless of the entry's term (Raft paper, figure 8)."""
     if self.leading:
-        counted = sorted((self._SyncObj__raftMatchIndex.get(peer, 0) for peer in self._nodes), reverse=True)
+        counted = sorted((self._SyncObj__raftMatchIndex.get(peer, 0) for peer in self._peers), reverse=True)
         # The library counts this leader's own log apart from those of the others.
-        held = counted[len(self._nodes) // 2 - 1] if len(self._nodes) > 1 else self._log.last_index
+        held = counted[(len(counted) + 1) // 2 - 1] if counted else self._log.last_index
         if held > self.commit_index:
             self._SyncObj__raftCommitIndex = held
             self._log.setRaftCommitIndex(held)

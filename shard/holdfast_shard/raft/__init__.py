@@ -20,6 +20,7 @@ from .interface import (
     UnsupportedEngine,
 )
 from .replica import Replica
+from .voters import VoterList
 
 __all__ = [
     "Applied",
@@ -35,4 +36,5 @@ __all__ = [
     "SnapshotJob",
     "StateMachine",
     "UnsupportedEngine",
+    "VoterList",
 ]

@@ -14,8 +14,10 @@ from typing import TYPE_CHECKING, Final
 from .elections import Elections
 from .interface import ReplicaConfig, StateMachine
 from .member import Member
-from .messages import SnapshotChunk, SnapshotProgress
+from .messages import NeedSnapshot, SnapshotChunk, SnapshotProgress
+from .segments import Tombstone
 from .snapshots import SnapshotDamaged
+from .voters import VoterList
 
 if TYPE_CHECKING:
     from .journal import Journal
@@ -32,7 +34,8 @@ CHUNKS_PER_STEP: Final = 16
 PATIENCE: Final = 4
 """The factor by which the log may exceed its size limit while the current snapshot is being sent to a follower.
 
-The next snapshot is postponed until then, so that the transfer can finish.
+The next snapshot is postponed until then, so that the transfer can finish. The same factor bounds the entries that a
+leader keeps for learners and for snapshots in transit.
 """
 
 
@@ -94,22 +97,27 @@ class Compaction:
         machine: StateMachine,
         journal: Journal,
         store: SnapshotStore,
+        snapshot: Snapshot | None,
+        genesis: VoterList,
         config: ReplicaConfig,
         stopwatch: Callable[[], float] | None,
     ) -> None:
         self._replica = replica
         self._machine = machine
         self._journal = journal
-        self._store = store
+        self.store: Final = store
+        self._genesis = genesis
         self._config = config
         self._stopwatch = stopwatch
-        self.snapshot: Snapshot | None = store.latest()
+        self.snapshot = snapshot
         """The newest complete snapshot, if there is one."""
         self._job: SnapshotJob | None = None
         self._size_at_snapshot = 0
         """The size in bytes of the part of the in-memory log that the newest snapshot covers."""
         self._job_size = 0
         self.taken = 0
+        self.catching_up_from: Callable[[], list[int]] = list
+        """The callback that returns the indices after which followers that are catching up need the log."""
         if self.snapshot is not None:
             machine.restore(self.snapshot.chunks())
 
@@ -119,6 +127,10 @@ class Compaction:
 
     def anchor(self) -> tuple[int, int] | None:
         return (self.snapshot.index, self.snapshot.term) if self.snapshot else None
+
+    def voters(self) -> VoterList:
+        """Return the voters as of the newest snapshot. They are the group's first voters unless it lists others."""
+        return (self.snapshot.voters if self.snapshot else None) or self._genesis
 
     def started(self) -> None:
         """Compute how much of the log the snapshot covers. Call this once, after the log has been loaded."""
@@ -135,10 +147,21 @@ class Compaction:
         if self.is_writing:
             return None
         size = self._replica.log.size_bytes - self._size_at_snapshot
-        limit = max(self._config.snapshot_log_bytes, self.snapshot.size if self.snapshot else 0)
+        limit = self._limit_bytes()
         if size <= limit or (size <= limit * PATIENCE and self.snapshot_transfer.sending):
             return None
         return self.begin()
+
+    def _limit_bytes(self) -> int:
+        return max(self._config.snapshot_log_bytes, self.snapshot.size if self.snapshot else 0)
+
+    def prepare(self, index: int) -> bool:
+        """Return whether the newest snapshot includes the entry at `index`. If not, start one as soon as possible."""
+        if self.snapshot is not None and self.snapshot.index >= index:
+            return True
+        if not self.is_writing and self._replica.log.applied_index >= index:
+            self._replica.host.begin_snapshot(self.group)
+        return False
 
     def begin(self) -> SnapshotJob | None:
         """Start a snapshot at the applied index. Return None if nothing was applied since the last snapshot."""
@@ -148,7 +171,8 @@ class Compaction:
             return None
         self._job_size = self._replica.log.size_bytes - self._replica.log.bytes_after(index)
         self.snapshot_transfer.forget_covered(index)
-        writer = self._store.begin(index, term)
+        voters = self._replica.log.config_at(index)
+        writer = self.store.begin(index, term, voters if voters.index else None)
         self._job = SnapshotJob(self, writer, self._machine.export(), self._stopwatch)
         return self._job
 
@@ -157,15 +181,33 @@ class Compaction:
         self.taken += 1
         self._size_at_snapshot = self._job_size
         self._drop(snapshot.index)
+        if self._replica.leading:
+            self._replica.host.wake(self.group)  # A follower may be waiting for this snapshot.
 
     def _drop(self, index: int) -> None:
         log = self._replica.log
-        start = log.tail_start(index, self._config.kept_tail_bytes)
+        start = min(log.tail_start(index, self._config.kept_tail_bytes), self.kept_from(index))
         before = log.size_bytes
         log.drop_before(start)
         self._size_at_snapshot -= before - log.size_bytes
         if log.first_index > 1:
             self._journal.release(self.group, log.first_index if start == index else log.first_index - 1)
+
+    def kept_from(self, index: int) -> int:
+        """Return the lowest index, up to `index`, that a learner has or that a snapshot in transit ends at.
+
+        The entries after it are kept. A follower that is too far behind is ignored, and will need another snapshot.
+        """
+        positions = self.catching_up_from()
+        if not positions:
+            return index
+        lowest = self._replica.log.tail_start(index, PATIENCE * self._limit_bytes())
+        return min([index, *(position for position in positions if position >= lowest)])
+
+    def close(self) -> None:
+        """Abort the job and release the snapshot's file, because the replica is being deleted."""
+        self._abandon_job()
+        self.snapshot = None
 
     def _abandon_job(self) -> None:
         if self._job is not None:
@@ -173,7 +215,7 @@ class Compaction:
             self._job = None
 
     def receive(self, index: int, term: int, size: int, crc: int) -> SnapshotReceiver:
-        return self._store.receive(index, term, size, crc)
+        return self.store.receive(index, term, size, crc)
 
     def adopt(self, receiver: SnapshotReceiver) -> bool:
         """Verify, store and load a snapshot received from the leader. If any step fails, change nothing and return
@@ -190,7 +232,7 @@ class Compaction:
             snapshot.discard()
             return False
         self.snapshot = snapshot
-        self._store.remove_older(snapshot.index)
+        self.store.remove_older(snapshot.index)
         return True
 
     def replaced(self) -> None:
@@ -229,8 +271,17 @@ class _Incoming:
 class SnapshotTransfer:
     """Sends snapshots to followers when this replica is the leader, and receives them when it is a follower."""
 
-    def __init__(self, replica: Member, compaction: Compaction, elections: Elections, config: ReplicaConfig) -> None:
+    def __init__(
+        self,
+        replica: Member,
+        compaction: Compaction,
+        elections: Elections,
+        tombstone: Tombstone | None,
+        config: ReplicaConfig,
+    ) -> None:
         self._replica = replica
+        self._tombstone = tombstone or Tombstone(0, 0)
+        """The entry that the first snapshot of a replica without state must not be older than."""
         self._compaction = compaction
         compaction.snapshot_transfer = self
         self._elections = elections
@@ -256,6 +307,18 @@ class SnapshotTransfer:
     @property
     def sending(self) -> bool:
         return bool(self._outgoing)
+
+    def prepare(self, index: int) -> bool:
+        return self._compaction.prepare(index)
+
+    def index_sent_to(self, peer: int) -> int:
+        """Return the index of the snapshot that is being sent to `peer`, or 0 if there is none."""
+        transfer = self._outgoing.get(peer)
+        return transfer.snapshot.index if transfer else 0
+
+    def confirmed_bytes(self, peer: int) -> int:
+        transfer = self._outgoing.get(peer)
+        return transfer.acknowledged if transfer else 0
 
     def accepted(self, peer: int) -> None:
         self._outgoing.pop(peer, None)
@@ -321,9 +384,28 @@ class SnapshotTransfer:
 
     # Follower side.
 
+    def ask(self, peer: int, now: float) -> None:
+        """Tell the leader that this replica has no state, and whether it can receive a snapshot now."""
+        replica, last = self._replica, self._tombstone
+        replica.send(peer, NeedSnapshot(replica.group, replica.term, last.index, last.term, self.has_turn(now)))
+
+    def has_turn(self, now: float) -> bool:
+        """Return whether this replica may receive its first snapshot now.
+
+        The files of a deleted replica of this group must be gone first, or the new snapshot would be deleted with them.
+        """
+        host, group = self._replica.host, self._replica.group
+        return not host.is_deleting(group) and host.snapshot_turn.claim(group, now)
+
+    def is_admitted(self, message: SnapshotChunk) -> bool:
+        return self._tombstone.admits(message.index, message.snapshot_term)
+
     def on_chunk(self, peer: int, message: SnapshotChunk, now: float) -> None:
         replica = self._replica
         if not self._elections.follow(peer, message.term, now):
+            return
+        if not replica.has_state and not (self.is_admitted(message) and self.has_turn(now)):
+            self.ask(peer, now)
             return
         if self.not_newer(message):
             self._drop_incoming()
@@ -336,6 +418,8 @@ class SnapshotTransfer:
         if message.offset == incoming.offset and whole and message.offset + len(message.data) <= message.size:
             incoming.writer.write(message.data)
             incoming.offset += len(message.data)
+            if not replica.has_state:
+                replica.host.snapshot_turn.extend(now)
             if incoming.offset == message.size:
                 self._complete(peer, message, incoming, now)
                 return
@@ -370,6 +454,11 @@ class SnapshotTransfer:
         if self._incoming is not None and self._incoming.identity[0] <= index:
             self._drop_incoming()
 
+    def close(self) -> None:
+        """Discard a partly received snapshot, because the replica is being deleted."""
+        self._drop_incoming()
+        self._replica.host.snapshot_turn.release(self._replica.group)
+
     def _drop_incoming(self) -> None:
         if self._incoming is not None:
             self._incoming.writer.abort()
@@ -385,6 +474,10 @@ class SnapshotTransfer:
         replica.log.restart_at(message.index, message.snapshot_term)
         replica.engine.committed(message.index)
         replica.log.applied_index = message.index
+        replica.log.start_voters(self._compaction.voters())
+        replica.has_state = True
+        replica.check_caught_up()
+        replica.host.snapshot_turn.release(replica.group)
         replica.note_change()
         replica.durability.installed(message.index)
         replica.durability.match(message.term, message.index)

@@ -58,7 +58,7 @@ class Elections:
         """The target node and the deadline of a leadership transfer in progress. Proposals are rejected during a
         transfer."""
         self._handover_sent = False
-        self.deadline = now if len(replica.members) == 1 else now + self._part(FIRST_WAIT_S)
+        self.deadline = now if replica.voters == (replica.me,) else now + self._part(FIRST_WAIT_S)
 
     def _part(self, bounds: tuple[float, float]) -> float:
         return self._config.election_min_s * self._rng.uniform(*bounds)
@@ -128,10 +128,12 @@ class Elections:
             self._lead(now)
             return
         self.deadline = now + self._retry()
-        if replica.disk_stalled or not replica.may_vote:
-            # The replica cannot take part in an election until its disk has recovered and it has caught up.
-            return
-        self._ask(now)
+        if not replica.disk_stalled and self.may_campaign():
+            self._ask(now)
+
+    def may_campaign(self) -> bool:
+        """Return whether this replica may be a candidate. A candidate counts its own vote, so it must be a voter."""
+        return self._replica.may_vote and self._replica.is_voter
 
     def _lead(self, now: float) -> None:
         """Schedule a quorum check. On its next tick, PySyncObj steps down if no majority has responded recently."""
@@ -171,7 +173,8 @@ class Elections:
     def on_ask_pre_vote(self, peer: int, message: AskPreVote, now: float) -> None:
         log = self._replica.log
         if (message.last_term, message.last_index) < (log.last_term, log.last_index) or not self._replica.may_vote:
-            if self._leader_lost and len(self._replica.peers) == 2 and self._is_waiting:
+            peers = self._replica.peers
+            if self._leader_lost and len(peers) == 2 and peer in peers and self._is_waiting:
                 # The only other candidate cannot win (it is usually a spare follower that lags), so campaign without
                 # waiting.
                 self.deadline = now
@@ -189,7 +192,8 @@ class Elections:
         return self._asked_term is None and self._replica.engine.role is Role.FOLLOWER
 
     def on_pre_vote(self, peer: int, message: PreVote, now: float) -> None:
-        if message.asked_term == self._asked_term == self._replica.term and not self._replica.leading:
+        replica = self._replica
+        if message.asked_term == self._asked_term == replica.term and not replica.leading and peer in replica.peers:
             self._consents.add(peer)
             self._consented(now)
 
@@ -204,7 +208,7 @@ class Elections:
     def on_vote(self, peer: int, message: Vote, now: float) -> None:
         """Count a vote. PySyncObj does not detect duplicate votes, so pass it only one per voter and term."""
         candidate = self._replica.engine.role is Role.CANDIDATE and message.term == self._replica.term
-        if candidate and self.is_new_voter(peer):
+        if candidate and peer in self._replica.peers and self.is_new_voter(peer):
             self._voters.add(peer)
             self._replica.engine.voted(peer, message.term, now)
 
@@ -246,5 +250,5 @@ class Elections:
 
     def on_timeout_now(self, peer: int, message: TimeoutNow, now: float) -> None:
         """Start an election without a pre-vote, because the leader itself has requested it."""
-        if self._replica.leader == peer and not self._replica.leading and self._replica.may_vote:
+        if self._replica.leader == peer and not self._replica.leading and self.may_campaign():
             self._campaign(now)

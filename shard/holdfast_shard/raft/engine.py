@@ -43,7 +43,13 @@ OVERRIDDEN: Final = (
 )
 ANSWERED_BY_THE_LOG: Final = ("_SyncObj__getCurrentLogIndex", "_SyncObj__getEntries")
 """The library methods that `Engine` overrides to read directly from its `Log`."""
-USED_METHODS: Final = ("_SyncObj__onMessageReceived", "_SyncObj__setCurrentTerm", "_SyncObj__setState", "_onTick")
+USED_METHODS: Final = (
+    "_SyncObj__onMessageReceived",
+    "_SyncObj__setCurrentTerm",
+    "_SyncObj__setState",
+    "_SyncObj__doChangeCluster",
+    "_onTick",
+)
 USED_ATTRIBUTES: Final = (
     "_SyncObj__raftCurrentTerm",
     "_SyncObj__votedForNodeId",
@@ -146,27 +152,17 @@ class Engine(SyncObj):  # type: ignore[misc]
 
     _SyncObj__raftCommitIndex: int
 
-    def __init__(self, me: int, members: Iterable[int], log: Log, owner: Owner, quorum_s: float, now: float) -> None:
+    def __init__(self, me: int, log: Log, owner: Owner, quorum_s: float, now: float) -> None:
         require_supported()
         _set_library_globals()
         _clock.now = now
         self._owner = owner
         self._log = log
         self.role = Role.FOLLOWER
-        self._nodes = {number: PeerNode(number) for number in sorted(members)}
-        transport = _OwnerTransport(owner)
-        super().__init__(
-            self._nodes[me],
-            [node for number, node in self._nodes.items() if number != me],
-            _configuration(log, quorum_s, self._on_state),
-            transport=transport,
-        )
+        self._peers: set[int] = set()
+        self._transport = _OwnerTransport(owner)
+        super().__init__(PeerNode(me), [], _configuration(log, quorum_s, self._on_state), transport=self._transport)
         self._SyncObj__needLoadDumpFile = False
-        for node in self._nodes.values():
-            if node.id != me:
-                # Mark all peers as connected. The host tracks the real connections; the library only checks that there
-                # is at least one.
-                transport._onNodeConnected(node)
 
     def _on_state(self, old: int, new: int) -> None:
         self.role = _ROLES[new]
@@ -194,6 +190,19 @@ class Engine(SyncObj):  # type: ignore[misc]
 
     # Commands.
 
+    def set_peers(self, peers: Iterable[int]) -> None:
+        """Set the other voters, whose votes and acknowledgements count.
+
+        The library always counts this node as well, so a replica that is not a voter must never campaign.
+        """
+        before, self._peers = self._peers, set(peers)
+        for peer in sorted(before - self._peers):
+            self._SyncObj__doChangeCluster(("rem", peer, PeerNode(peer)))
+        for peer in sorted(self._peers - before):
+            self._SyncObj__doChangeCluster(("add", peer, PeerNode(peer)))
+            # The host tracks the real connections. The library only refuses to campaign unless it knows of one.
+            self._transport._onNodeConnected(PeerNode(peer))
+
     def tick(self, now: float | None = None) -> bool:
         """Advance the commit index, and step down if no quorum responds. Return whether this node is still the leader.
 
@@ -205,7 +214,7 @@ class Engine(SyncObj):  # type: ignore[misc]
         return self.role is _LEADER
 
     def campaign(self, now: float) -> None:
-        """Increment the term and request votes from the other members."""
+        """Increment the term and request votes from the other voters."""
         _clock.now = now
         self._SyncObj__raftElectionDeadline = -FAR
         self._onTick(0)
@@ -254,7 +263,7 @@ class Engine(SyncObj):  # type: ignore[misc]
         self._pass(peer, message, now)
 
     def acknowledged(self, peer: int, index: int, now: float) -> None:
-        """Record that a follower has replicated the log up to `index`.
+        """Record that another voter has replicated the log up to `index`.
 
         Only a leader may call this, and `index` must not exceed the leader's own durable index. The effect is the same
         as passing a `next_node_idx` message to the library, without the cost of the library's message dispatch.
@@ -270,7 +279,7 @@ class Engine(SyncObj):  # type: ignore[misc]
 
     def _pass(self, peer: int, message: dict[str, Any], now: float) -> None:
         _clock.now = now
-        self._SyncObj__onMessageReceived(self._nodes[peer], message)
+        self._SyncObj__onMessageReceived(PeerNode(peer), message)
 
     # Overrides of library methods.
 

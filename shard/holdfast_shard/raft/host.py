@@ -5,7 +5,7 @@ from __future__ import annotations
 import heapq
 import random
 from collections import deque
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from math import inf
 from typing import TYPE_CHECKING, Final
 
@@ -23,10 +23,11 @@ from .messages import (
     decode,
 )
 from .replica import REPLACES, Applier, Replica
+from .snapshot_turn import SnapshotTurn
 
 if TYPE_CHECKING:
     from .journal import Journal, RecoveredGroup
-    from .snapshots import SnapshotStore
+    from .snapshots import Snapshot, SnapshotStore
 
 __all__ = ["LEADING_TURN_S", "REPLACES", "TURN_MAX_S", "Applier", "MultiRaftHost", "Replica"]
 
@@ -44,6 +45,9 @@ class MultiRaftHost(ReplicaHost):
     The driver (the node's engine loop or a test) passes in messages and the current time. It takes out messages,
     applied entries and the next wake-up time. In each turn it delivers the input, calls `step`, flushes and syncs the
     journal, calls `synced` and `step`, sends the result of `take_messages`, and handles the result of `take_applied`.
+
+    `members` has the voters with which each group of the cluster was formed, even if this node has no replica of it.
+    The host starts a replica for each key of `machines`. `fresh` means that the disk replaces a lost one.
 
     `stopwatch` returns seconds and limits the time spent applying entries. Without it, only a byte limit applies, which
     keeps simulated runs deterministic.
@@ -68,16 +72,20 @@ class MultiRaftHost(ReplicaHost):
         self.node: Final = node
         self.disk_stalled = False
         self.halted = False
-        self.changed = set(members)
-        """The groups whose role, term, leader or readiness changed since the last `take_changed`.
+        self.changed: set[int] = set()
+        """The groups whose role, term, leader, readiness, voters or learners changed since the last `take_changed`.
 
         Applying an entry does not count as a change; see `applied`.
         """
         self.dropped = 0
         """The number of messages that were dropped because they were malformed, stale or duplicates, or were for a
-        group that the sender is not a member of."""
+        group that has no replica here."""
         self._journal = journal
         self._config = config
+        self._genesis = dict(members)
+        self._rng = rng
+        self._stopwatch = stopwatch
+        self._fresh = fresh
         self._turn_at = now
         self._turned = 0.0
         self._write_times: deque[tuple[int, float]] = deque()
@@ -86,8 +94,8 @@ class MultiRaftHost(ReplicaHost):
         self._marked = journal.appended
         """The highest write number that was added to `_write_times`."""
         self._durable = journal.durable
-        peers = sorted({peer for numbers in members.values() for peer in numbers if peer != node})
-        self._links = {peer: Link(peer, rng) for peer in peers}
+        self._links: dict[int, Link] = {}
+        """The link to each node that has connected, whether or not it shares a group with this one."""
         self._awake: dict[int, Replica] = {}
         self._writing: dict[int, Replica] = {}
         """The replicas that may have writes that are not durable yet."""
@@ -105,7 +113,7 @@ class MultiRaftHost(ReplicaHost):
         self._beat_at = now
         self.applied: list[tuple[int, Applied]] = []
         """The (group, entry) pairs that were applied since the last `take_applied`, in order."""
-        self._replies: dict[int, dict[int, tuple[int, int, int]]] = {peer: {} for peer in peers}
+        self._replies: dict[int, dict[int, tuple[int, int, int]]] = {}
         """The pending heartbeat responses, by peer and group.
 
         They are sent with this node's own heartbeats, because a separate message would cost both nodes an extra turn.
@@ -114,29 +122,112 @@ class MultiRaftHost(ReplicaHost):
         """The snapshot jobs that were created since the last `take_snapshot_jobs`."""
         self._led = 0
         """The number of groups that this node leads."""
-        self.replicas: dict[int, Replica] = {
-            group: Replica(
-                group, node, members[group], self, machines[group], journal, recovered.get(group),
-                snapshots[group], rng, config, stopwatch, now, fresh,
-            )
-            for group in sorted(members)
-        }  # fmt: skip
-        for group, replica in self.replicas.items():
-            heapq.heappush(self._timers, (replica.elections.deadline, group))
-        self._armed = {group: replica.elections.deadline for group, replica in self.replicas.items()}
-        self._shared = {
-            peer: [replica for replica in self.replicas.values() if peer in replica.peers] for peer in peers
-        }
+        self.snapshot_turn = SnapshotTurn()
+        self._deleting: dict[int, tuple[int, SnapshotStore]] = {}
+        """For each deleted replica whose files still exist, the write number of its tombstone and its snapshots."""
+        self._armed: dict[int, float] = {}
+        """The time of each group's valid entry in `_timers`."""
+        self.replicas: dict[int, Replica] = {}
+        for group in sorted(machines):
+            stored = recovered.get(group)
+            snapshot = snapshots[group].latest(stored.tombstone if stored else None)
+            self._start(group, machines[group], stored, snapshots[group], snapshot, now)
+
+    def _start(
+        self,
+        group: int,
+        machine: StateMachine,
+        stored: RecoveredGroup | None,
+        store: SnapshotStore,
+        snapshot: Snapshot | None,
+        now: float,
+    ) -> Replica:
+        replica = self.replicas[group] = Replica(
+            group, self.node, self._genesis[group], self, machine, self._journal, stored, store, snapshot,
+            self._rng, self._config, self._stopwatch, now, self._fresh,
+        )  # fmt: skip
+        self._armed[group] = replica.elections.deadline
+        heapq.heappush(self._timers, (replica.elections.deadline, group))
+        self.changed.add(group)
+        return replica
+
+    # Membership. All of it writes records that older releases cannot read, so the caller must check the level.
+
+    def add_replica(self, group: int, machine: StateMachine, snapshots: SnapshotStore, now: float) -> Replica:
+        """Start a replica without state, which waits for a snapshot from the group's leader.
+
+        It continues with the term and the vote of any replica of the group that this node has deleted.
+        """
+        assert group not in self.replicas, "the group already has a replica here"
+        if self.halted:
+            raise self._stopped()
+        try:
+            if self._journal.stored(group).tombstone is None:
+                # Otherwise one of the group's first voters would start with an empty log.
+                self._journal.append_tombstone(group, 0, 0)
+            return self._start(group, machine, self._journal.stored(group), snapshots, None, now)
+        except Exception:
+            self.halt()
+            raise
+
+    def remove_replica(self, group: int, now: float) -> None:
+        """Stop a replica and write its tombstone. Its snapshots are deleted when the tombstone is durable."""
+        if self.halted:
+            raise self._stopped()
+        replica = self.replicas[group]
+        try:
+            replica.close(now)
+            write = self._journal.append_tombstone(group, replica.log.last_index, replica.log.last_term)
+        except Exception:
+            self.halt()
+            raise
+        self._deleting[group] = (write, replica.compaction.store)
+        for replicas in (self.replicas, self._awake, self._writing, self._answering):
+            replicas.pop(group, None)
+        for replies in self._replies.values():
+            replies.pop(group, None)
+        del self._armed[group]
+        self._sleeping.pop(group, None)
+        self.changed.discard(group)
+        self.applied = [pair for pair in self.applied if pair[0] != group]
+
+    def _finish_deletions(self) -> None:
+        for group, (write, store) in list(self._deleting.items()):
+            if write <= self._durable:
+                store.remove_all()
+                del self._deleting[group]
+
+    def set_learners(self, group: int, nodes: Iterable[int], now: float) -> None:
+        """Make `nodes` the learners of a group that this node leads. Do nothing if it does not lead the group.
+
+        Voters among `nodes` are ignored. A learner is dropped when it becomes a voter, when it makes no progress for
+        `LEARNER_STALL_S`, and when the leader changes.
+        """
+        self.replicas[group].set_learners(nodes, now)
+
+    def configure(self, group: int, present_index: int, voters: Iterable[int], version: int, now: float) -> str:
+        """Append a CONFIG entry with `voters`. Return an empty string, or the reason why nothing was appended.
+
+        `present_index` is the index of the CONFIG that the change replaces, and `version` is that of the record on
+        which it was planned. Both make a late or repeated call harmless. The voters may be the present ones.
+        """
+        if self.halted:
+            raise self._stopped()
+        try:
+            return self.replicas[group].configure(present_index, voters, version, now)
+        except Exception:
+            self.halt()
+            raise
 
     # Input.
 
     def connected(self, peer: int, now: float) -> None:
-        """Register a new connection to `peer`, replacing any earlier one. Ignore peers that share no group."""
+        """Register a new connection to `peer`, replacing any earlier one. It may be any other node of the cluster."""
         if peer not in self._links:
-            return
+            self._links[peer] = Link(peer, self._rng)
         self._links[peer].connected()
-        self._replies[peer].clear()
-        for replica in self._shared[peer]:
+        self._replies[peer] = {}
+        for replica in self._talking_to(peer):
             replica.connected(peer, now)
 
     def disconnected(self, peer: int, now: float) -> None:
@@ -145,8 +236,11 @@ class MultiRaftHost(ReplicaHost):
             return
         link.disconnected()
         self._replies[peer].clear()
-        for replica in self._shared[peer]:
+        for replica in self._talking_to(peer):
             replica.disconnected(peer, now)
+
+    def _talking_to(self, peer: int) -> list[Replica]:
+        return [replica for replica in self.replicas.values() if replica.talks_to(peer)]
 
     def receive(self, peer: int, message: bytes, now: float) -> bool:
         """Process a message from `peer`, and return whether the driver needs to run a turn.
@@ -167,7 +261,7 @@ class MultiRaftHost(ReplicaHost):
             self.dropped += 1
             return link.greets
         if not was_established:
-            for replica in self._shared[peer]:
+            for replica in self._talking_to(peer):
                 self.wake(replica.group)
         try:
             for part in bundle.messages:
@@ -179,16 +273,17 @@ class MultiRaftHost(ReplicaHost):
         return bool(self._awake or self.changed or link.outbox or link.greets)
 
     def _dispatch(self, peer: int, message: Message, now: float) -> None:
+        """Pass a message to its replica, even if the replica's list does not name `peer`: the list may be outdated."""
         if type(message) is Beat:
             self._on_beat(peer, message, now)
         elif type(message) is BeatReply:
             for group, term, index in message.follows:
                 replica = self.replicas.get(group)
-                if replica is not None and peer in replica.peers:
+                if replica is not None:
                     replica.on_beat_reply(peer, term, index, now)
         else:
             replica = self.replicas.get(message.group)
-            if replica is None or peer not in replica.peers:
+            if replica is None:
                 self.dropped += 1
                 return
             replica.receive(peer, message, now)
@@ -196,7 +291,7 @@ class MultiRaftHost(ReplicaHost):
     def _on_beat(self, peer: int, beat: Beat, now: float) -> None:
         for group, term, commit, sent in beat.leads:
             replica = self.replicas.get(group)
-            if replica is None or peer not in replica.peers:
+            if replica is None:
                 self.dropped += 1
                 continue
             index = replica.on_beat(peer, term, commit, sent, now)
@@ -219,13 +314,13 @@ class MultiRaftHost(ReplicaHost):
             raise
 
     def transfer(self, group: int, target: int, now: float) -> None:
-        """Transfer the leadership of a group to another member."""
+        """Transfer the leadership of a group to another voter."""
         if self.halted:
             raise self._stopped()
         self.replicas[group].transfer(target, now)
 
     def hand_over_all(self, now: float) -> bool:
-        """Transfer each group that this node leads to its most up-to-date connected follower.
+        """Transfer each group that this node leads to its most up-to-date connected voter.
 
         Return True while a transfer is still pending; the caller should then call again.
         """
@@ -233,7 +328,7 @@ class MultiRaftHost(ReplicaHost):
             return False
         leading = False
         for replica in self.replicas.values():
-            successors = [peer for peer in replica.peers if self._links[peer].established]
+            successors = [peer for peer in replica.peers if self.reachable(peer)]
             if replica.leading and successors:
                 leading = True
                 if replica.elections.handover is None:
@@ -250,6 +345,8 @@ class MultiRaftHost(ReplicaHost):
         for group in list(self._writing):
             if self.replicas[group].synced(write, now):
                 del self._writing[group]
+        if self._deleting:
+            self._finish_deletions()
 
     def halt(self) -> None:
         """Stop sending messages and applying entries permanently. This follows a disk failure, which is never
@@ -299,7 +396,7 @@ class MultiRaftHost(ReplicaHost):
     def _run_timers(self, now: float) -> None:
         while self._timers and self._timers[0][0] <= now:
             at, group = heapq.heappop(self._timers)
-            if at != self._armed[group]:
+            if at != self._armed.get(group, inf):
                 continue
             replica = self.replicas[group]
             replica.timer(now)
@@ -342,6 +439,7 @@ class MultiRaftHost(ReplicaHost):
         oldest = self._write_times[0][1] if self._write_times else now
         self.disk_stalled = now - oldest > self._config.election_min_s
         if self.disk_stalled:
+            # A leader that cannot write must not block the healthy members.
             for replica in self.replicas.values():
                 replica.step_down(now)
 
@@ -351,9 +449,9 @@ class MultiRaftHost(ReplicaHost):
                 link.greet()
                 continue
             leads = [
-                (replica.group, replica.term, replica.commit_index, replica.replication.sent(peer))
-                for replica in self._shared[peer]
-                if replica.leading
+                (replica.group, replica.term, replica.durable_commit, replica.replication.sent(peer))
+                for replica in self.replicas.values()
+                if peer in replica.replication.progress
             ]
             if leads:
                 link.outbox.append(Beat(leads))
@@ -421,7 +519,8 @@ class MultiRaftHost(ReplicaHost):
     # The interface for replicas (`ReplicaHost`).
 
     def reachable(self, peer: int) -> bool:
-        return self._links[peer].established
+        link = self._links.get(peer)
+        return link is not None and link.established
 
     def connection(self, peer: int) -> int:
         return self._links[peer].mine
@@ -448,6 +547,14 @@ class MultiRaftHost(ReplicaHost):
     def wake_at(self, group: int, at: float) -> None:
         self._sleeping[group] = at
         self._sleeps_until = min(self._sleeps_until, at)
+
+    def begin_snapshot(self, group: int) -> None:
+        job = self.replicas[group].compaction.begin()
+        if job is not None:
+            self.jobs.append(job)
+
+    def is_deleting(self, group: int) -> bool:
+        return group in self._deleting
 
     def leading(self, change: int) -> None:
         self._led += change

@@ -13,6 +13,7 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Final
 
 from .interface import LogDamaged, ReplicaHalted
+from .voters import VoterList
 
 if TYPE_CHECKING:
     from .journal import Journal, RecoveredGroup
@@ -30,16 +31,38 @@ Entry = tuple[bytes, int, int]
 
 REGULAR: Final = b"\x00"
 NO_OP: Final = b"\x01"
+CONFIG: Final = b"\x04"
+"""The type of an entry that lists all voters of the group. Its payload is an encoded `VoterList`."""
+REGULAR_TYPE: Final = 0
+CONFIG_TYPE: Final = 4
+"""The same types as integers, which the first byte of a command can be compared with at almost no cost."""
+NO_VOTERS: Final = VoterList((), 0, 0)
 ENTRY_OVERHEAD_BYTES: Final = 160
 """The memory that an entry needs in addition to its command: the tuple, its integers and its write number."""
 
 
 def known_type(command: bytes) -> bool:
-    """Return whether a command is a regular entry or a no-op.
+    """Return whether a command is a regular entry, a no-op or a well-formed CONFIG.
 
     PySyncObj's types 2 (membership change) and 3 (version change) are not accepted.
     """
-    return command[:1] == REGULAR or command == NO_OP
+    return command[:1] == REGULAR or command == NO_OP or _is_config(command)
+
+
+def _is_config(command: bytes) -> bool:
+    if command[:1] != CONFIG:
+        return False
+    try:
+        VoterList.decode(command[1:])
+    except ValueError:
+        return False
+    return True
+
+
+def _voters_in(command: bytes, index: int) -> VoterList:
+    """Return the list in the CONFIG entry at `index`."""
+    listed = VoterList.decode(command[1:])
+    return VoterList(listed.voters, index, listed.version)
 
 
 class Log:
@@ -51,6 +74,7 @@ class Log:
     - `_entries[0]`, the anchor, is used only for log matching and is never sent or applied again.
       It is the snapshot's last entry, or the oldest entry that compaction has kept.
     - Entries at or below `commit_index` are never truncated.
+    - `_configs` has the voters as of the newest snapshot or earlier, followed by those of each later CONFIG entry.
     """
 
     def __init__(
@@ -70,6 +94,9 @@ class Log:
         """The write number of the latest term and vote. Messages that depend on them must wait until it is durable."""
         self.on_truncate: Callable[[int], None] = lambda last: None
         """The callback that receives the new last index after each truncation."""
+        self.on_config: Callable[[], None] = lambda: None
+        """The callback that runs whenever `config` may have changed."""
+        self._configs = [NO_VOTERS]
         entries = [(command, i, t) for i, t, command in recovered.entries] if recovered else []
         self._entries: list[Entry] = self._aligned(entries, index, term)
         if recovered is not None and recovered.released > index:
@@ -123,6 +150,24 @@ class Log:
             return []
         return self._entries[at:] if count is None else self._entries[at : at + count]
 
+    @property
+    def config(self) -> VoterList:
+        """The voters in force. A CONFIG entry counts from the moment at which it is appended."""
+        return self._configs[-1]
+
+    def config_at(self, index: int) -> VoterList:
+        """Return the voters as of `index`, which must not be below the index of the newest snapshot."""
+        at = len(self._configs) - 1
+        while self._configs[at].index > index:
+            at -= 1
+        return self._configs[at]
+
+    def start_voters(self, voters: VoterList) -> None:
+        """Set the voters as of the snapshot that was just loaded, and read the CONFIG entries after that snapshot."""
+        later = self.entries(self.commit_index + 1)
+        self._configs = [voters, *[_voters_in(entry[0], entry[1]) for entry in later if entry[0][:1] == CONFIG]]
+        self.on_config()
+
     def first_of_term(self, index: int, floor: int) -> int:
         """Return the first index that has the same term as the entry at `index`. The result is never below `floor`."""
         first = self._entries[0][1]
@@ -162,6 +207,8 @@ class Log:
         self.size_bytes -= sum(len(entry[0]) + ENTRY_OVERHEAD_BYTES for entry in self._entries[:count])
         del self._entries[:count]
         del self._writes[:count]
+        while len(self._configs) > 1 and self._configs[1].index <= index:
+            del self._configs[0]
 
     def tail_start(self, index: int, tail_bytes: int) -> int:
         """Return the index at which the retained tail of the log starts. The tail is the longest run of entries that
@@ -193,6 +240,9 @@ class Log:
         self._entries.append((command, index, term))
         self.last_index = index
         self.size_bytes += len(command) + ENTRY_OVERHEAD_BYTES
+        if command[0] == CONFIG_TYPE:
+            self._configs.append(_voters_in(command, index))
+            self.on_config()
 
     def deleteEntriesFrom(self, at: int) -> None:  # noqa: N802 - the library's name
         index = at + self._entries[0][1]
@@ -206,6 +256,13 @@ class Log:
         self.last_index = index - 1
         del self._writes[at:]
         self.on_truncate(index - 1)
+        self.revert_voters()
+
+    def revert_voters(self) -> None:
+        """Return to the previous voters if a truncation has removed CONFIG entries."""
+        if self.config.index > self.last_index:
+            self._configs = [config for config in self._configs if config.index <= self.last_index]
+            self.on_config()
 
     def setCurrentTerm(self, term: int, voted_for: int | None) -> None:  # noqa: N802
         assert term >= self.term, "the term must not decrease"
@@ -297,7 +354,8 @@ class Durability:
         """Return the highest index that may be applied. The entry there must be both committed and durable on this
         replica.
 
-        In a group with a single member, this is the only check that makes results wait for the sync.
+        A sole voter commits an entry before it is synced. This check makes its results wait for the sync, and also the
+        commit index that it sends to learners.
         """
         return min(commit, self.index)
 

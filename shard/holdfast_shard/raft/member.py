@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Sequence
 from typing import Final
 
 from .engine import Engine
 from .log import Durability, Log
 from .messages import GroupMessage
+from .snapshot_turn import SnapshotTurn
+from .voters import VoterList
 
 
 class ReplicaHost(ABC):
@@ -19,6 +20,7 @@ class ReplicaHost(ABC):
 
     disk_stalled: bool
     changed: set[int]
+    snapshot_turn: SnapshotTurn
 
     @abstractmethod
     def reachable(self, peer: int) -> bool: ...
@@ -33,6 +35,10 @@ class ReplicaHost(ABC):
     @abstractmethod
     def wake_at(self, group: int, at: float) -> None: ...
     @abstractmethod
+    def begin_snapshot(self, group: int) -> None: ...
+    @abstractmethod
+    def is_deleting(self, group: int) -> bool: ...
+    @abstractmethod
     def uptime(self, now: float) -> float: ...
     @abstractmethod
     def leading(self, change: int) -> None: ...
@@ -43,7 +49,7 @@ class ReplicaHost(ABC):
 class Member:
     """The base class of `Replica`. The subclass must set `log`, `durability`, `engine` and `term`.
 
-    `me`, `members` and `peers` are node numbers.
+    `me`, `voters` and `peers` are node numbers.
     """
 
     log: Log
@@ -51,13 +57,19 @@ class Member:
     engine: Engine
     term: int
 
-    def __init__(self, group: int, me: int, members: Sequence[int], host: ReplicaHost, fresh: bool) -> None:
+    def __init__(self, group: int, me: int, host: ReplicaHost, has_state: bool, fresh: bool) -> None:
         self.group: Final = group
         self.me: Final = me
-        self.members: Final = tuple(sorted(members))
-        self.peers: Final = tuple(number for number in self.members if number != me)
+        self.has_state = has_state
+        """Whether this replica has a log. A new replica has none until it has received a snapshot."""
+        self.voters: tuple[int, ...] = ()
+        """The voters in the newest CONFIG entry, even if it is uncommitted. A replica without state knows none."""
+        self.peers: tuple[int, ...] = ()
+        """The voters other than this node."""
         self.leading = False
         """Whether this replica is the leader. Compiled code reads this faster than the role of the Raft core."""
+        self.ready = False
+        """Whether this replica is the leader and has applied all entries from earlier terms."""
         self.followed: int | None = None
         """The leader that this replica follows, or None if that must be read from the Raft core, which is slower.
         `note_change` resets it."""
@@ -80,16 +92,46 @@ class Member:
 
     @property
     def may_vote(self) -> bool:
-        """Whether this replica may take part in elections.
+        """Whether this replica may grant votes. It need not be in its own list of voters, which may be outdated.
 
-        A replica that replaces a lost disk starts empty. It may not vote until it has an entry that was committed in
-        its current leader's term, because only then does it have all earlier committed entries. If it voted earlier, it
-        could help elect a member that lacks a committed entry, if that entry was stored only on the lost disk and on
-        one other member.
+        A replica without state may not vote, because it would vote for any log. Neither may one that replaces a lost
+        disk, until it has caught up.
+        """
+        self.check_caught_up()
+        return self.has_state and not self._fresh
+
+    def check_caught_up(self) -> None:
+        """Let a replica that replaces a lost disk vote, if it has an entry that its leader committed in this term.
+
+        Only then does it have all earlier committed entries. If it voted earlier, it could help elect a member that
+        lacks a committed entry, if that entry was stored only on the lost disk and on one other member.
         """
         if self._fresh and self.leader not in (None, self.me) and self.log.term_at(self.commit_index) == self.term:
             self._fresh = False
-        return not self._fresh
+
+    @property
+    def is_voter(self) -> bool:
+        """Whether this replica's own list names it. Otherwise it never campaigns."""
+        return self.me in self.voters
+
+    @property
+    def config_index(self) -> int:
+        """The index of the newest CONFIG entry, or 0 if the group still has the voters that it was formed with."""
+        return self.log.config.index
+
+    @property
+    def config_version(self) -> int:
+        return self.log.config.version
+
+    @property
+    def committed_config(self) -> VoterList:
+        """The newest voters that are committed and durable on this replica."""
+        return self.log.config_at(self.durable_commit)
+
+    @property
+    def durable_commit(self) -> int:
+        """The commit index that other nodes may be told. A sole voter's own is ahead of it until the next sync."""
+        return self.durability.appliable(self.log.commit_index)
 
     @property
     def commit_index(self) -> int:
@@ -108,7 +150,7 @@ class Member:
         return self._host.disk_stalled
 
     def is_majority(self, count: int) -> bool:
-        return count * 2 > len(self.members)
+        return count * 2 > len(self.voters)
 
     def send(self, peer: int, message: GroupMessage) -> None:
         """Send a message to `peer`, but delay it until the current term and vote are durable."""
@@ -125,6 +167,10 @@ class Member:
     def spare_due(self, peer: int, now: float) -> float:
         return self._host.spare_due(peer, now)
 
+    @property
+    def host(self) -> ReplicaHost:
+        return self._host
+
     def next_check(self, now: float) -> float:
         """Return the time of the next quorum check. Checks are aligned across groups, so that idle groups share
         turns."""
@@ -135,11 +181,11 @@ class Member:
         self._count_due = True
 
     def note_change(self) -> None:
-        """Notify the driver that this replica's role, term, leader or readiness has changed."""
+        """Notify the driver that this replica's role, term, leader, readiness, voters or learners have changed."""
         self.followed = None
         self._host.changed.add(self.group)
 
     def alive(self, peer: int, now: float) -> None:
         """Record that a follower has responded in this term. This counts only for check-quorum, not for commitment."""
-        if self.leading:
+        if self.leading and peer in self.peers:
             self.engine.acknowledged(peer, 0, now)

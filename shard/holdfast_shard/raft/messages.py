@@ -94,9 +94,21 @@ class SnapshotProgress(_Message, tag=12):
     resend: bool
 
 
+class NeedSnapshot(_Message, tag=15):
+    """The response of a replica without state to an append or a heartbeat.
+
+    The snapshot must not be older than the entry (`last_index`, `last_term`), with which a deleted replica on this node
+    ended. If `ready` is false, the node cannot receive the snapshot yet.
+    """
+
+    last_index: Count
+    last_term: Count
+    ready: bool
+
+
 @final
 class Beat(msgspec.Struct, array_like=True, gc=False, forbid_unknown_fields=True, tag=13):
-    """A heartbeat with (group, term, commit index, last index sent) for each shared group that the sender leads."""
+    """A heartbeat with (group, term, commit index, last index sent) for each group that the receiver follows."""
 
     leads: list[tuple[Count, Count, Count, Count]]
 
@@ -110,7 +122,7 @@ class BeatReply(msgspec.Struct, array_like=True, gc=False, forbid_unknown_fields
 
 GroupMessage = (
     Append | Ack | Reject | RequestVote | Vote | AskPreVote | PreVote | TermNotice | Resigned | TimeoutNow
-    | SnapshotChunk | SnapshotProgress
+    | SnapshotChunk | SnapshotProgress | NeedSnapshot
 )  # fmt: skip
 Message = GroupMessage | Beat | BeatReply
 

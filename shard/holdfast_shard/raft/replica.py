@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import random
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from math import inf
 from typing import TYPE_CHECKING, Any, Final
 
@@ -13,13 +13,14 @@ from .compaction import Compaction, SnapshotTransfer
 from .elections import Elections
 from .engine import Engine
 from .interface import Applied, EntryTooLarge, NotLeader, Proposal, ReplicaConfig, Role, StateMachine
-from .log import NO_OP, REGULAR, Durability, Log
+from .log import NO_OP, NO_VOTERS, REGULAR, REGULAR_TYPE, Durability, Log
 from .member import Member, ReplicaHost
 from .messages import (
     Ack,
     Append,
     AskPreVote,
     GroupMessage,
+    NeedSnapshot,
     PreVote,
     Reject,
     RequestVote,
@@ -30,11 +31,13 @@ from .messages import (
     TimeoutNow,
     Vote,
 )
+from .reconfiguration import Reconfiguration
 from .replication import Follower, Replication
+from .voters import VoterList
 
 if TYPE_CHECKING:
     from .journal import Journal, RecoveredGroup
-    from .snapshots import SnapshotStore
+    from .snapshots import Snapshot, SnapshotStore
 
 REPLACES: Final = ("_SyncObj__applyLogEntries", "_SyncObj__doApplyCommand", "_SyncObj__raftLastApplied")
 
@@ -91,7 +94,9 @@ class Applier:
         left = self._config.apply_bytes
         while index < limit:
             command, index, term = replica.log.entry(index + 1)
-            noop = command == NO_OP
+            noop = command[0] != REGULAR_TYPE
+            if noop and command != NO_OP:
+                replica.note_change()  # A CONFIG entry is committed. To the state machine it is a no-op.
             result = self._machine.apply(index, term, None if noop else command[1:])
             replica.log.applied_index = index
             out.append((replica.group, Applied(index, term, result, noop)))
@@ -112,38 +117,48 @@ class Replica(Member):
         self,
         group: int,
         me: int,
-        members: Sequence[int],
+        genesis: Sequence[int],
         host: ReplicaHost,
         machine: StateMachine,
         journal: Journal,
         recovered: RecoveredGroup | None,
         store: SnapshotStore,
+        snapshot: Snapshot | None,
         rng: random.Random,
         config: ReplicaConfig,
         stopwatch: Callable[[], float] | None,
         now: float,
         fresh: bool,
     ) -> None:
-        super().__init__(group, me, members, host, fresh)
+        """Start the replica from `snapshot` and `recovered`. `genesis` has the voters that the group was formed with.
+
+        Without a snapshot, only one of those voters starts with an empty log, and only if it was never deleted.
+        """
+        tombstone = recovered.tombstone if recovered else None
+        super().__init__(group, me, host, snapshot is not None or (tombstone is None and me in genesis), fresh)
         self._config = config
         self._now = now
         self._leadership: tuple[int, float | None] | None = None
         """While this replica is the leader: the index of the term's first entry, and the host's uptime at the start of
         the term. Otherwise None."""
-        self.ready = False
-        """Whether this replica is the leader and has applied all entries from earlier terms."""
         self._catching_up = False
         """Whether this replica applies all committed entries without waiting for a full batch."""
-        self.compaction = Compaction(self, machine, journal, store, config, stopwatch)
+        first_voters = VoterList(tuple(sorted(genesis)), 0, 0)
+        self.compaction = Compaction(self, machine, journal, store, snapshot, first_voters, config, stopwatch)
         self.log = Log(group, journal, recovered, self.compaction.anchor())
         self.log.on_vote = self._wrote_vote
         self.durability = Durability(self.log)
+        self.engine = Engine(me, self.log, self, config.election_min_s, now)
+        self.log.start_voters(self.compaction.voters() if self.has_state else NO_VOTERS)
+        self._read_voters()
+        self.log.on_config = self._voters_changed
         self.elections = Elections(self, config, rng, now)
-        self.follower = Follower(self, self.elections)
-        self.snapshot_transfer = SnapshotTransfer(self, self.compaction, self.elections, config)
+        self.snapshot_transfer = SnapshotTransfer(self, self.compaction, self.elections, tombstone, config)
+        self.follower = Follower(self, self.elections, self.snapshot_transfer)
         self.replication = Replication(self, self.snapshot_transfer, config)
+        self.compaction.catching_up_from = self.replication.catching_up_from
+        self.reconfiguration = Reconfiguration(self, self.elections, self.replication, self.snapshot_transfer)
         self.applier = Applier(self, machine, config, stopwatch)
-        self.engine = Engine(me, self.members, self.log, self, config.election_min_s, now)
         self.term = self.engine.term
         self.compaction.started()
         self._handlers: dict[type, Callable[[int, Any, float], None]] = {
@@ -159,6 +174,7 @@ class Replica(Member):
             TimeoutNow: self.elections.on_timeout_now,
             SnapshotChunk: self.snapshot_transfer.on_chunk,
             SnapshotProgress: self.snapshot_transfer.on_progress,
+            NeedSnapshot: self.replication.on_need_snapshot,
         }
 
     # State for the driver, in addition to that of `Member`.
@@ -171,6 +187,15 @@ class Replica(Member):
     def proposes(self) -> bool:
         """Whether this replica accepts proposals: it is ready and is not transferring leadership."""
         return self.ready and self.elections.handover is None
+
+    @property
+    def learners(self) -> dict[int, bool]:
+        """For each learner, whether it has caught up. Only a leader has learners."""
+        return {node: self.replication.caught_up(node) for node in self.reconfiguration.learners}
+
+    def talks_to(self, peer: int) -> bool:
+        """Return whether `peer` is another voter, a learner of this replica or its leader."""
+        return peer in self.peers or peer in self.replication.progress or peer == self.leader
 
     def elapsed_ms(self, now: float) -> int:
         """Return the milliseconds since this replica became leader, or 0 if it is not the leader.
@@ -188,6 +213,8 @@ class Replica(Member):
             "term": self.term,
             "leader": self.leader,
             "ready": self.ready,
+            "voters": list(self.voters),
+            "learners": sorted(self.reconfiguration.learners),
             "commit": self.commit_index,
             "applied": self.applied_index,
             "first": self.log.first_index,
@@ -223,7 +250,7 @@ class Replica(Member):
     def transfer(self, target: int, now: float) -> None:
         """Start a leadership transfer to `target`. Proposals are rejected until it ends.
 
-        Raises NotLeader, or ValueError if `target` is not another member of the group.
+        Raises NotLeader, or ValueError if `target` is not another voter of the group.
         """
         if target not in self.peers:
             raise ValueError(f"node {target} is not another member of group {self.group}")
@@ -233,6 +260,26 @@ class Replica(Member):
         self.replication.need_all()
         self.note_change()
         self._host.wake(self.group)
+
+    # Membership.
+
+    def configure(self, present_index: int, voters: Iterable[int], version: int, now: float) -> str:
+        self._now = now
+        return self.reconfiguration.configure(present_index, voters, version)
+
+    def set_learners(self, nodes: Iterable[int], now: float) -> None:
+        self._now = now
+        if self.leading:
+            self.reconfiguration.set_learners(nodes, now)
+            self._host.wake(self.group)
+
+    def close(self, now: float) -> None:
+        """Resign and stop writing snapshots, because this replica is being deleted."""
+        self.step_down(now)
+        self.snapshot_transfer.close()
+        self.compaction.close()
+        # A node freezes its long-lived objects, so the garbage collector would never free the entries.
+        self.log.drop_before(self.log.last_index)
 
     # Input from the host.
 
@@ -301,10 +348,10 @@ class Replica(Member):
         self._now = now
         if self.durability.synced(write):
             self._host.wake(self.group)
-            if self.replication.progress:
+            if self.replication.voting:
                 self.replication.durable_grew(now)
             else:
-                self._count_due = True  # a single-member group commits without acknowledgements
+                self._count_due = True  # a sole voter commits without acknowledgements
         if self._held and self.durability.term_is_durable():
             held, self._held = self._held, []
             for peer, connection, message in held:
@@ -317,11 +364,14 @@ class Replica(Member):
             self._leadership = (self._leadership[0], self._host.uptime(now))
         if now >= self.elections.deadline:
             self._now = now
+            if self.leading:
+                self.replication.note_commit(now)
+                self.reconfiguration.review_learners(now)
             self.elections.due(now)
             self._host.wake(self.group)
 
     def step_down(self, now: float) -> None:
-        """Resign because the disk has stalled. A leader that cannot write must not block the healthy members."""
+        """Resign if this replica is the leader, and tell the other voters."""
         self._now = now
         if self.leading:
             self.engine.resign()
@@ -370,6 +420,18 @@ class Replica(Member):
         # The host notifies only woken replicas when their writes become durable.
         self._host.wake(self.group)
 
+    def _read_voters(self) -> None:
+        self.voters = self.log.config.voters
+        self.peers = tuple([voter for voter in self.voters if voter != self.me])
+        self.engine.set_peers(self.peers)
+
+    def _voters_changed(self) -> None:
+        self._read_voters()
+        if self.leading:
+            self.replication.voters_changed(self._now)
+        self.note_change()
+        self._host.wake(self.group)
+
     def vote_requests(self, peer: int, term: int, last_index: int, last_term: int) -> None:
         self.send(peer, RequestVote(self.group, term, last_index, last_term))
 
@@ -388,6 +450,7 @@ class Replica(Member):
             self._leadership = None
             self.ready = False
             self.replication.stepped_down()
+            self.reconfiguration.learners.clear()
             self.snapshot_transfer.stepped_down()
 
     def became_leader(self) -> None:

@@ -7,6 +7,8 @@ that conflict with the log to PySyncObj.
 The fastest followers that form a majority with the leader receive each entry immediately. The others are *spare*: they
 receive several entries per message and sync once for all of them (``docs/internals/adr/0010-spare-followers.md``).
 
+A *learner* is a follower that is not a voter. It receives the log like a spare follower, and never counts.
+
 This module replaces PySyncObj's send loop. It also avoids two defects of the library: truncating the log without a
 conflict, and advancing the commit index over entries that were never matched.
 """
@@ -23,7 +25,7 @@ from .elections import Elections
 from .interface import ReplicaConfig
 from .log import Entry, known_type
 from .member import Member
-from .messages import Ack, Append, Count, Reject
+from .messages import Ack, Append, Count, NeedSnapshot, Reject
 
 REPLACES: Final = (
     "_SyncObj__sendAppendEntries",
@@ -43,18 +45,30 @@ class Sending(enum.Enum):
     follower's log matches."""
     STREAM = 1
     SNAPSHOT = 2
+    PAUSED = 3
+    """The follower has no state, and its node cannot receive a snapshot yet."""
+    PREPARING = 4
+    """The follower has no state, and the leader is taking a snapshot for it."""
 
 
 class Progress:
     """The leader's view of one follower's replication progress.
 
-    Invariants: counted <= match < next, and match never decreases within a term. `in_flight` contains (last index,
-    bytes) for each append between match and next, and `in_flight_bytes` is the sum of those bytes.
+    Invariants: counted <= match < next, and match never decreases while the follower has state. `in_flight` contains
+    (last index, bytes) for each append between match and next, and `in_flight_bytes` is the sum of those bytes.
     """
 
-    __slots__ = ("counted", "in_flight", "in_flight_bytes", "match", "next", "probing", "spare", "state")
+    __slots__ = (
+        "counted", "heard_at", "in_flight", "in_flight_bytes", "match", "next", "probing", "snapshot_from", "spare",
+        "state", "votes",
+    )  # fmt: skip
 
-    def __init__(self, following: int) -> None:
+    def __init__(self, following: int, votes: bool) -> None:
+        self.votes = votes
+        """Whether the follower is a voter. Otherwise it is a learner."""
+        self.heard_at = -inf
+        self.snapshot_from = 0
+        """The lowest index of a snapshot for a follower without state, or 0 if it has not asked for one."""
         self.match = 0
         self.counted = 0
         """The index up to which this follower counts towards commitment: `match`, capped at the leader's durable
@@ -93,16 +107,82 @@ class Replication:
         self._config = config
         self.progress: dict[int, Progress] = {}
         """The progress of each follower. Empty unless this replica is the leader."""
+        self.voting: list[Progress] = []
+        """The progress of the followers that count towards a majority."""
+        self._recent_commit = 0
+        """A commit index from between a half and a whole election timeout ago."""
+        self._noted_commit = 0
+        self._noted_at = -inf
+        self._checked_at = -inf
         self.diverged: set[int] = set()
         """The followers that have lost entries that they acknowledged in this term. They are sent no more entries."""
 
     def became_leader(self) -> None:
         # The new term's no-op is the last entry, so probing starts with the entry before it.
-        self.progress = {peer: Progress(self._replica.log.last_index) for peer in self._replica.peers}
+        last = self._replica.log.last_index
+        self.progress = {peer: Progress(last, True) for peer in self._replica.peers}
+        self._recent_commit = self._noted_commit = last
+        self.list_voting()
 
     def stepped_down(self) -> None:
         self.progress.clear()
+        self.voting = []
         self.diverged.clear()
+
+    # The set of followers.
+
+    def list_voting(self) -> None:
+        self.voting = [progress for progress in self.progress.values() if progress.votes]
+
+    def add_learner(self, peer: int) -> None:
+        self.progress[peer] = Progress(self._replica.log.last_index, False)
+        self.list_voting()
+
+    def forget(self, peer: int) -> None:
+        """Stop sending to a learner or a removed voter."""
+        del self.progress[peer]
+        self.diverged.discard(peer)
+        self._snapshot_transfer.lost(peer)
+        self.list_voting()
+
+    def voters_changed(self, now: float) -> None:
+        """Follow the CONFIG entry that this leader has just appended. A removed voter is not sent that entry."""
+        peers = self._replica.peers
+        for peer, progress in list(self.progress.items()):
+            if progress.votes and peer not in peers:
+                self.forget(peer)
+            elif not progress.votes and peer in peers:
+                progress.votes = True
+                self.list_voting()
+                self.count(peer, progress, now)
+        self.need_all()
+        self._replica.count_soon()
+
+    def note_commit(self, now: float) -> None:
+        """Update the commit index that `caught_up` compares with. The leader calls this at each quorum check."""
+        self._checked_at = now
+        if now >= self._noted_at + self._config.election_min_s / 2:
+            self._recent_commit = self._noted_commit
+            self._noted_commit = max(self._noted_commit, self._replica.durable_commit)
+            self._noted_at = now
+
+    def caught_up(self, peer: int) -> bool:
+        """Return whether `peer` responds, and has all entries that were committed about an election timeout ago."""
+        progress = self.progress.get(peer)
+        if progress is None or progress.state is not Sending.STREAM or not self._may_send(peer):
+            return False
+        responds = progress.heard_at > self._checked_at - self._config.election_min_s
+        return responds and progress.match >= self._recent_commit
+
+    def catching_up_from(self) -> list[int]:
+        """Return the index of each snapshot in transit, and the match index of each learner that is not being sent
+        one."""
+        sent_to = self._snapshot_transfer.index_sent_to
+        return [
+            sent_to(peer) or progress.match
+            for peer, progress in self.progress.items()
+            if sent_to(peer) or not progress.votes
+        ]
 
     def match(self, peer: int) -> int:
         progress = self.progress.get(peer)
@@ -143,6 +223,8 @@ class Replication:
                     self._stream(peer, progress, last)
             elif progress.state is Sending.PROBE and not progress.probing and self._may_send(peer):
                 self._probe(peer, progress)
+            elif progress.state is Sending.PREPARING and self._snapshot_transfer.prepare(progress.snapshot_from):
+                self._send_snapshot(peer, progress)
         return due
 
     def window_open(self, progress: Progress) -> bool:
@@ -191,7 +273,7 @@ class Replication:
             entries.append((term, command))
             size += len(command)
         previous_term = log.entry(following - 1)[2]
-        commit = replica.log.commit_index
+        commit = replica.durable_commit
         replica.send(peer, Append(replica.group, replica.term, following - 1, previous_term, commit, entries))
         return len(entries), size
 
@@ -214,6 +296,7 @@ class Replication:
         if index > self._replica.log.last_index:
             self._replica.refused += 1
             return
+        progress.heard_at = now
         if index > progress.match:
             progress.spare = self._majority_has(index)
         if index > 0:
@@ -223,15 +306,16 @@ class Replication:
             progress.probing = False
         elif progress.state is Sending.SNAPSHOT:
             self._snapshot_transfer.nudge(peer, progress.match)
-        self.count(peer, progress, now)
+        if progress.votes:
+            self.count(peer, progress, now)
 
     def _majority_has(self, index: int) -> bool:
-        """Return whether a majority has `index`, counting only the leader and the followers that are not spare.
+        """Return whether a majority has `index`, counting only the leader and the voters that are not spare.
 
         Spare followers are excluded so that the remaining followers always form a majority with the leader.
         """
         count = 1
-        for progress in self.progress.values():
+        for progress in self.voting:
             if progress.match >= index and not progress.spare:
                 count += 1
         return self._replica.is_majority(count)
@@ -250,9 +334,11 @@ class Replication:
         self._snapshot_transfer.accepted(peer)
         progress.restart(progress.match + 1)
         progress.state = Sending.STREAM
+        if not progress.votes:
+            self._replica.note_change()  # The learner has probably caught up.
 
     def count(self, peer: int, progress: Progress, now: float) -> None:
-        """Report a follower's match index to the Raft core, capped at the leader's own durable index."""
+        """Report a voter's match index to the Raft core, capped at the leader's own durable index."""
         replica = self._replica
         progress.counted = replica.durability.countable(progress.match)
         replica.engine.acknowledged(peer, progress.counted, now)
@@ -263,22 +349,49 @@ class Replication:
     def _majority_index(self) -> int:
         """Return the highest index that a majority has. The Raft core is ticked only if that index exceeds the commit
         index."""
-        counted = sorted([progress.counted for progress in self.progress.values()])
-        return counted[-(len(self._replica.members) // 2)]
+        counted = sorted([progress.counted for progress in self.voting])
+        return counted[-(len(self._replica.voters) // 2)]
 
     def durable_grew(self, now: float) -> None:
-        """Recount the followers' acknowledgements after the leader's durable index has advanced, because they were
+        """Recount the voters' acknowledgements after the leader's durable index has advanced, because they were
         capped at that index."""
         for peer, progress in self.progress.items():
-            if progress.match > progress.counted:
+            if progress.match > progress.counted and progress.votes:
                 self.count(peer, progress, now)
+
+    def on_need_snapshot(self, peer: int, message: NeedSnapshot, now: float) -> None:
+        """Handle a follower that has no state: take a new snapshot for it, or continue to send one."""
+        replica = self._replica
+        progress = self.progress.get(peer)
+        if progress is None:
+            return
+        last = replica.log.last_index
+        # A snapshot of this term is newer than any entry of an earlier term.
+        lowest = message.last_index if message.last_term == replica.term else 0
+        if lowest > last:
+            replica.refused += 1
+            return
+        replica.alive(peer, now)
+        if progress.match:
+            # The replica was deleted after its last acknowledgement.
+            progress.match = progress.counted = progress.snapshot_from = 0
+            progress.restart(last)
+            self.diverged.discard(peer)
+            self.need_all()
+        if message.ready:
+            progress.snapshot_from = max(progress.snapshot_from or last, lowest)
+            if self._snapshot_transfer.index_sent_to(peer) >= progress.snapshot_from:
+                self._snapshot_transfer.nudge(peer, 0)
+                return
+        self._snapshot_transfer.lost(peer)
+        progress.state = Sending.PREPARING if message.ready else Sending.PAUSED
 
     def on_reject(self, peer: int, message: Reject, now: float) -> None:
         progress = self.progress.get(peer)
         if progress is None:
             return
         self._replica.alive(peer, now)
-        if progress.state is Sending.SNAPSHOT:
+        if progress.state is not Sending.PROBE and progress.state is not Sending.STREAM:
             return
         if progress.state is Sending.PROBE:
             if message.previous_index != progress.next - 1:
@@ -297,8 +410,9 @@ class Replication:
 class Follower:
     """The follower's side of log replication."""
 
-    def __init__(self, replica: Member, elections: Elections) -> None:
+    def __init__(self, replica: Member, elections: Elections, snapshot_transfer: SnapshotTransfer) -> None:
         self._replica = replica
+        self._snapshot_transfer = snapshot_transfer
         self._elections = elections
         self._acked = (0, 0)
         """The (term, index) of the last acknowledgement."""
@@ -313,6 +427,9 @@ class Follower:
                 replica.refused += 1
                 return
         if not self._elections.follow(peer, message.term, now):
+            return
+        if not replica.has_state:
+            self._snapshot_transfer.ask(peer, now)
             return
         start = self._skip_committed(message)
         previous = (message.previous_index, message.previous_term)
@@ -401,13 +518,16 @@ class Follower:
     def on_beat(self, peer: int, term: int, commit: int, sent: int, now: float) -> int | None:
         """Handle a heartbeat and return the durable match index.
 
-        Return None if `peer` is not accepted as the leader, or if an append was lost and a Reject is sent instead.
+        Return None if `peer` is not accepted as the leader, or if a Reject or a NeedSnapshot is sent instead.
         """
         replica = self._replica
         if not self._elections.follow(peer, term, now):
             return None
         self.leader_term = term
         self.leader_commit = commit
+        if not replica.has_state:
+            self._snapshot_transfer.ask(peer, now)
+            return None
         matched = replica.durability.matched(term)
         if commit > replica.log.commit_index:
             self.raise_commit(term, commit)

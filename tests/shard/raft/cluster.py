@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterable, Iterator
 
 import msgspec
 
-from holdfast_shard.raft import Applied, MultiRaftHost, NotLeader, Proposal, ReplicaConfig, Role
+from holdfast_shard.raft import Applied, MultiRaftHost, NotLeader, Proposal, Replica, ReplicaConfig, Role
 from holdfast_shard.raft.journal import Journal
 from holdfast_shard.raft.snapshots import SnapshotStore
 from tests.simulation.disk import SimDisk
@@ -64,6 +64,8 @@ class Node:
         self.sync_delay_s = 0.0
         """The duration of a sync. With 0 it completes within the turn, and with inf it never completes."""
         self.syncing_until: float | None = None
+        self.wanted: set[int] = set()
+        """The groups of which the node should have a replica. Like a node's synced record, it survives a crash."""
         self.machines: dict[int, Recorder] = {}
         self.applied: list[tuple[int, Applied]] = []
         self.host: MultiRaftHost
@@ -71,13 +73,17 @@ class Node:
 
 
 class Cluster:
-    """A simulated cluster. `groups` maps each group to its members' node numbers. Times are in simulated seconds."""
+    """A simulated cluster. Times are in simulated seconds.
+
+    `groups` maps each group to the node numbers of its first voters. `spare` further nodes start without a replica.
+    """
 
     def __init__(
         self,
         size: int = 3,
         *,
         groups: dict[int, list[int]] | None = None,
+        spare: int = 0,
         seed: int = 1,
         config: ReplicaConfig = TEST_CONFIG,
         delay_s: float = 0.0005,
@@ -92,6 +98,9 @@ class Cluster:
         self.repeat = 0.0
         self.groups = groups or {1: list(range(1, size + 1))}
         self.nodes = {number: Node(number) for number in sorted({n for ns in self.groups.values() for n in ns})}
+        self.nodes |= {number: Node(number) for number in range(max(self.nodes) + 1, max(self.nodes) + 1 + spare)}
+        for number, node in self.nodes.items():
+            node.wanted = {group for group, numbers in self.groups.items() if number in numbers}
         self.cut: set[tuple[int, int]] = set()
         """The (source, target) pairs whose messages are dropped silently."""
         self.filter: Callable[[int, int, bytes], bool] | None = None
@@ -113,27 +122,43 @@ class Cluster:
     def start(self, number: int, *, machine: Recorder | None = None, fresh: bool = False) -> Node:
         node = self.nodes[number]
         assert not node.alive
-        members = {group: numbers for group, numbers in self.groups.items() if number in numbers}
         node.journal, recovered = Journal.open(node.disk)
-        node.machines = {group: machine or Recorder() for group in members}
+        first = {group for group, numbers in self.groups.items() if number in numbers}
+        started = sorted(first | node.wanted | set(recovered))
+        node.machines = {group: machine or Recorder() for group in started}
         node.host = MultiRaftHost(
             node=number,
-            members=members,
+            members=self.groups,
             machines=node.machines,
             journal=node.journal,
             recovered=recovered,
-            snapshots={group: SnapshotStore(node.disk, group) for group in members},
+            snapshots={group: SnapshotStore(node.disk, group) for group in started},
             rng=random.Random(self.rng.random()),
             config=self.config,
             now=self.now,
             fresh=fresh,
         )
+        for group in started:
+            if group not in node.wanted:
+                self.remove_replica(number, group)
         node.alive = True
         node.syncing_until = None
         for other in self.nodes.values():
             if other.alive and other is not node:
                 self.connect(number, other.number)
         return node
+
+    def add_replica(self, number: int, group: int = 1) -> Replica:
+        node = self.nodes[number]
+        node.wanted.add(group)
+        node.machines[group] = Recorder()
+        return node.host.add_replica(group, node.machines[group], SnapshotStore(node.disk, group), self.now)
+
+    def remove_replica(self, number: int, group: int = 1) -> None:
+        node = self.nodes[number]
+        node.wanted.discard(group)
+        node.host.remove_replica(group, self.now)
+        del node.machines[group]
 
     def crash(self, number: int, *, power: bool = True, loud: bool = True) -> None:
         """Crash a node. With `power`, unsynced writes may be lost. With `loud`, its peers see the disconnect."""
@@ -331,6 +356,33 @@ class Cluster:
             return self.leader(group) is not None and all(replica.applied_index == last for replica in replicas)
 
         self.run_until(same, limit_s)
+
+    def replica(self, number: int, group: int = 1) -> Replica:
+        return self.nodes[number].host.replicas[group]
+
+    def teach(self, number: int, group: int = 1) -> None:
+        """Give a node a replica, make it a learner, and run until it has caught up."""
+        if group not in self.nodes[number].host.replicas:
+            self.add_replica(number, group)
+        leader = self.elect(group)
+        replica = leader.host.replicas[group]
+        leader.host.set_learners(group, [*replica.learners, number], self.now)
+        self.run_until(lambda: replica.learners[number])
+
+    def configure(self, voters: Iterable[int], group: int = 1, version: int = 0) -> str:
+        """Ask the leader to replace its present voters. Return its refusal, or an empty string."""
+        leader = self.elect(group)
+        return leader.host.configure(group, leader.host.replicas[group].config_index, voters, version, self.now)
+
+    def change(self, voters: Iterable[int], group: int = 1, version: int = 0) -> None:
+        """Change the voters by at most one node, and run until the change is committed."""
+        voters = tuple(sorted(voters))
+        replica = self.elect(group).host.replicas[group]
+        for number in set(voters) - set(replica.voters):
+            self.teach(number, group)
+        self.run_until(lambda: not self.configure(voters, group, version))
+        self.run_until(lambda: replica.committed_config.index == replica.config_index)
+        assert replica.voters == voters
 
     def machine(self, number: int, group: int = 1) -> Recorder:
         return self.nodes[number].machines[group]
