@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 from hashlib import blake2b
@@ -18,6 +19,7 @@ from starlette.types import ASGIApp
 
 from holdfast.protocol import administration as admin
 from holdfast.protocol.administration import TenantInfo, info_of
+from holdfast.protocol.cluster import ShowCluster
 from holdfast.protocol.errors import Forbidden, Throttled
 from holdfast.protocol.limits import LIST_PAGE_MAX
 from holdfast.protocol.redact import redacted
@@ -282,13 +284,10 @@ class Console:
         return json_of(TenantsActivity(rows, page.cursor, found.coverage))
 
     async def _cluster(self, request: Request) -> ASGIApp:
-        """Return the cluster status. It includes the configured group members, because a node that is down cannot
-        report its groups."""
-        self._operator(request)
-        record = self._directory.record
-        formed = {str(group.group): group.members for group in record.groups} if record is not None else {}
-        status = await self._status.whole()
-        return json_of({"formed": formed, **status, **self._health.judge(status, monotonic())})
+        """Return the cluster's status and its shape, because a node that is down cannot report its groups."""
+        caller = self._operator(request)
+        shape, status = await asyncio.gather(self._operations.administer(caller, ShowCluster()), self._status.whole())
+        return json_of({"shape": shape, **status, **self._health.judge(status, monotonic())})
 
     def _operator(self, request: Request) -> Caller:
         caller = self.caller(request)

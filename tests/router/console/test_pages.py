@@ -382,6 +382,8 @@ def test_cluster_page_flags_slow_nodes_and_unhealthy_replicas(
 
     leader = next(group for group in first["groups"] if group["group"] == 1)
     second["groups"].append(leader | {"role": "follower", "applied": 0, "digest": "0" * 16})
+    for replica in (leader, second["groups"][-1], status["shape"]["groups"][1]):
+        replica["voters"] = [1, 2]
     second |= {"sync_ms": [20, 400], "clock_ahead_s": 3, "certificates": {"node.pem": 86_400}}
     first["certificates"] = {"node.pem": time.time() + 90 * 86_400}
     for now_s in (0, CATCH_UP_S - 0.1):
@@ -403,13 +405,20 @@ def test_cluster_page_shows_what_the_controller_waits_for(served: Served, browse
     first, second = status["nodes"]
     first |= {"controls": True, "waiting": ["group 2 should leave the slow node 2"]}
     second |= {"controls": False, "slow": "its syncs take 200 ms"}
+    obstacle = {"group": 1, "reason": "catching_up", "detail": "node 2 at <b>far</b> is catching up"}
+    status["shape"] |= {"settled": False, "waiting": [obstacle]}
+    status["shape"]["groups"][1]["learners"] = [2]
     browser.sign_in(served.cluster.operator_key)
     with browser.answering("/console/cluster", status | Health().judge(status, 0)):
         browser.open("cluster")
         browser.one("main .note.warn", "Node 2 is slow and should lead no group: its syncs take 200 ms.")
         browser.one("[data-key=Controller] p", "The controller runs on node 1. Leaders: ")
         browser.one("[data-key=Controller] li", "Group 2 should leave the slow node 2.")
-        assert "Node 2 slow" in browser.rows("Groups and their replicas")[0]
+        browser.one("[data-key=Controller] p", "with 1 replica each. A change is under way.")
+        detail = "Node 2 at <b>far</b> is catching up."
+        assert browser.rows("Waiting groups") == [{"Group": "Group 1", "Reason": "catching up", "Detail": detail}]
+        row = browser.rows("Groups and their replicas")[1]
+        assert (row["Node 2 slow"], row["Group"].endswith("1 of 1 healthy")) == ("learner", True)
         assert browser.violations() == []
 
 

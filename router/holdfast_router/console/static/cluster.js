@@ -7,25 +7,26 @@ const META = 0;
 /** The value that identifies the router where a node number is expected. */
 const ROUTER = 0;
 const REPLICA_TROUBLES = { differs: "differs", lost: "lost entries", stuck: "stuck", lags: "lagging" };
+const REASONS = { catching_up: "catching up", node_down: "node down", no_leader: "no leader" };
 
 const nameOf = (group) => (group === META ? "Meta group" : `Group ${group}`);
 const sentence = (text) => `${text[0].toUpperCase()}${text.slice(1)}.`;
+const counted = (count, noun) => `${number(count)} ${noun}${count === 1 ? "" : "s"}`;
 const times = (both) => (both ? both.map(elapsed).join(" / ") : "–");
 
-/** Return each group with its replicas by node. A replica is null if its node does not respond. */
-function groupsOf(formed, nodes) {
-  return Object.entries(formed).map(([name, members]) => {
-    const group = Number(name);
-    const replicas = new Map(members.map((node) => [node, null]));
+/** Return each group with its voters' replicas by node. A replica is null if its node does not respond. */
+function groupsOf(shape, nodes) {
+  return shape.groups.map(({ group, voters, learners }) => {
+    const replicas = new Map(voters.map((node) => [node, null]));
     for (const node of nodes) {
       const replica = node.groups.find((one) => one.group === group);
-      if (replica) replicas.set(node.node, replica);
+      if (replica && replicas.has(node.node)) replicas.set(node.node, replica);
     }
     const all = [...replicas.values()].filter(Boolean);
     const leaders = all.filter((one) => one.role === "leader" && one.ready);
     const leader = leaders.sort((one, other) => other.term - one.term)[0];
     const latest = all.sort((one, other) => other.applied - one.applied)[0];
-    return { group, replicas, all, leader, latest };
+    return { group, replicas, learners, all, leader, latest };
   });
 }
 
@@ -48,7 +49,7 @@ function map(groups, nodes, troubles, warnings) {
     const [kind, state] = !up ? ["bad", "gone"] : isSlow ? ["warn", "slow"] : ["good", "up"];
     return [h("span", {}, `Node ${node} `, h("span", { class: kind }, state))];
   });
-  const rows = groups.map(({ group, replicas, all, leader, latest }) => {
+  const rows = groups.map(({ group, replicas, learners, all, leader, latest }) => {
     const at = (node) => troubles.filter((one) => one.group === group && one.nodes.includes(node));
     const sound = [...replicas].filter(([node, replica]) => replica && !at(node).length).length;
     const redundancy = sound === replicas.size ? null : sound > replicas.size / 2 ? "warn" : "bad";
@@ -58,7 +59,7 @@ function map(groups, nodes, troubles, warnings) {
       key: String(group),
       cells: [
         [nameOf(group), h("small", { class: "digest" }, h("span", { class: redundancy }, `${sound} of ${replicas.size} healthy`))],
-        ...nodes.map(({ node }) => replicaCell(replicas.get(node), leader, at(node))),
+        ...nodes.map(({ node }) => (learners.includes(node) ? "learner" : replicaCell(replicas.get(node), leader, at(node)))),
         [changes.length ? number(Math.max(...changes)) : "–", latest && h("small", { class: "digest" }, `term ${latest.term}`)],
         times(leader?.commit_ms),
         times(leader?.apply_ms),
@@ -106,15 +107,20 @@ function servers(nodes, routers, warnings) {
   return table("Servers", [["Server"], ["Address"], ...figures, ["State"]], rows, "");
 }
 
-/** Return a panel that shows how the leaders are spread and what the controller is waiting for. */
-function controller(groups, nodes) {
+/** Return a panel that shows what the controller wants, how the leaders are spread, and what it is waiting for. */
+function controller(shape, nodes) {
   const host = nodes.find((one) => one.controls);
   if (!host) return null;
-  const led = nodes.map(({ node }) => {
-    const count = groups.filter(({ replicas, leader }) => leader && replicas.get(node) === leader).length;
-    return `${count} on node ${node}`;
-  });
+  const { groups, replicas } = shape.wanted;
+  const led = shape.nodes.map(({ node, leads }) => `${leads} on node ${node}`);
+  const obstacles = shape.waiting.map(({ group, reason, detail }) => ({
+    key: `${group} ${reason}`,
+    cells: [nameOf(group), REASONS[reason] ?? reason, sentence(detail)],
+  }));
   return panel("Controller", [
+    h("p", {}, `Wanted: ${counted(groups, "lock group")} with ${counted(replicas, "replica")} each. `,
+      shape.settled ? h("span", { class: "good" }, "The cluster has settled.") : h("span", { class: "warn" }, "A change is under way.")),
+    obstacles.length > 0 && table("Waiting groups", [["Group"], ["Reason"], ["Detail"]], obstacles, ""),
     h("p", {}, `The controller runs on node ${host.node}. Leaders: ${led.join(", ")}.`),
     host.waiting.length > 0 && h("ul", { class: "note" }, host.waiting.map((text) => h("li", {}, sentence(text)))),
   ]);
@@ -126,9 +132,9 @@ export const cluster = {
   about: "cluster",
   every: 2000,
   load: () => ask("GET", "cluster"),
-  view(scope, { formed, nodes, routers, troubles, warnings }) {
+  view(scope, { shape, nodes, routers, troubles, warnings }) {
     const all = nodes.toSorted((one, other) => one.node - other.node);
-    const groups = groupsOf(formed, all);
+    const groups = groupsOf(shape, all);
     const list = (kind, findings) =>
       findings.length > 0 && h("ul", { class: kind }, findings.map(({ text }) => h("li", {}, sentence(text))));
     const well = [
@@ -140,7 +146,7 @@ export const cluster = {
       h("div", { role: "status" }, list("problem", troubles) || h("p", { class: "lead" }, well)),
       list("note warn", warnings),
       map(groups, all, troubles, warnings),
-      controller(groups, all),
+      controller(shape, all),
       panel("Servers", servers(all, routers, warnings)),
       hint("Times are p50 / p99 of the latest measurements. −N means N entries behind the leader. Below each role is the digest " +
         "of the replica's state and its log index. All replicas should have the same digest at the same index."),
