@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import shutil
 import signal
+import ssl
 import tempfile
 import time
 from pathlib import Path
@@ -12,6 +13,7 @@ from typing import Self
 
 from holdfast._transport import confinement
 from holdfast._transport.url import Address
+from holdfast.admin import Connecting, connect
 from holdfast.protocol.addresses import join_address, split_address, typed_address
 from holdfast.protocol.errors import HoldfastError
 from holdfast.protocol.installation import install_command
@@ -36,7 +38,7 @@ class LocalCluster:
     Args:
         data: The directory of the cluster. The first start forms a cluster there, and later starts reuse its data. By
             default, a temporary directory is created and later removed.
-        shape: The size of a new cluster. For an existing cluster it must match, or be None.
+        shape: The size of a new cluster. An existing cluster must have been formed with it, unless it is None.
         listen: The router's ``HOST:PORT``. Port 0 selects a free port.
         tls: Whether to use TLS on every connection. The certificates are created in the subdirectory ``tls``, which
             requires ``cryptography``.
@@ -105,7 +107,7 @@ class LocalCluster:
 
     @property
     def shape(self) -> Shape:
-        """The numbers of nodes, lock groups and replicas."""
+        """The numbers of nodes, lock groups and replicas with which the cluster was formed."""
         return self._formed().shape
 
     @property
@@ -164,9 +166,19 @@ class LocalCluster:
         Raises:
             holdfast.Unavailable: The router did not respond in time.
         """
-        trust = client_context(str(self.authority)) if self._tls else None
         address = Address(((self._host, self._port),), tls=self._tls)
-        return fetch_status(address, self.operator_key, timeout_s=timeout_s, tls=trust)
+        return fetch_status(address, self.operator_key, timeout_s=timeout_s, tls=self._trust())
+
+    def admin(self) -> Connecting:
+        """Connect as the operator, for example to change the number of replicas.
+
+        Returns:
+            The result of :func:`holdfast.admin.connect`.
+        """
+        return connect(self.url, self.operator_key, tls=self._trust())
+
+    def _trust(self) -> ssl.SSLContext | None:
+        return client_context(str(self.authority)) if self._tls else None
 
     # Starting and stopping.
 
