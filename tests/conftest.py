@@ -35,6 +35,9 @@ if signal.getsignal(signal.SIGHUP) is signal.SIG_IGN:
 hypothesis.settings.register_profile("any speed", hypothesis.settings.default, deadline=None)
 hypothesis.settings.load_profile("any speed")
 
+FULL_COLLECTION_AFTER = 100
+"""The number of collections of the middle generation after which the next pause between tests collects everything."""
+
 if sys.platform == "linux":
     subprocess.Popen = Popen  # type: ignore[misc]
 
@@ -68,6 +71,13 @@ def pytest_collection(session: pytest.Session) -> Generator[None, object, object
     finally:
         gc.freeze()
         gc.enable()
+        gc.set_threshold(*gc.get_threshold()[:2], 10 * FULL_COLLECTION_AFTER)
+
+
+def pytest_runtest_logfinish() -> None:
+    """Run full garbage collections between tests. On a busy machine one takes longer than some tests' timeouts."""
+    if gc.get_count()[2] >= FULL_COLLECTION_AFTER:
+        gc.collect()
 
 
 def _import_tests(config: pytest.Config, worker: dict[str, Any]) -> None:
