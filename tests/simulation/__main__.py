@@ -14,10 +14,11 @@ from rich.console import Console
 from rich.progress import BarColumn, MofNCompleteColumn, TextColumn, TimeRemainingColumn
 from rich.progress import Progress as Bar
 
-from tests.simulation.plan import Plan, make_plan
+from tests.simulation.plan import Plan
 from tests.simulation.progress import Progress
 from tests.simulation.run import run
 from tests.simulation.search import SHARE_MIN, Tally, WorkerCrashed, search
+from tests.simulation.seeds import make_plan, seeds_from
 from tests.simulation.shrink import shrink
 
 FAILURES = Path("sim-failures")
@@ -36,12 +37,13 @@ def many(
     jobs: Annotated[int, typer.Option(help="processes; 0 for one on each core")] = 0,
     keep: Annotated[int, typer.Option(help="failures to stop at")] = 5,
     anew: Annotated[bool, typer.Option(help="do not go on where an interrupted run stopped")] = False,
+    changes: Annotated[bool, typer.Option(help="only seeds in which the cluster changes")] = False,
 ) -> None:
     """Run SEEDS seeds, and fail if a guarantee is violated, a worker crashes or a state is reached too rarely.
 
     An interrupted run resumes from load-reports/sim-FIRST.json if the sources have not changed.
     """
-    progress = Progress(first)
+    progress = Progress(first, only_changes=changes)
     if anew:
         progress.tally = Tally(first, first)
     tally = progress.tally
@@ -49,14 +51,14 @@ def many(
         out.print("the sources have changed since the last run: from the beginning")
     elif tally.seeds:
         out.print(f"{tally.seeds} seeds were run before: on from seed {tally.following}")
-    left = range(tally.following, first + seeds)
+    left = seeds_from(tally.following, seeds - tally.seeds, only_changes=changes)
     if left and len(tally.failed) < keep:
         try:
             _run_all(progress, left, jobs or os.cpu_count() or 1, keep)
         except WorkerCrashed as crash:
             progress.save()
             out.print(str(crash), style="red", markup=False)
-            out.print(f"again: python -m tests.simulation replay {tally.following}", markup=False)
+            out.print(f"again: python -m tests.simulation replay {crash.seed}", markup=False)
             raise typer.Exit(1) from None
     _summary(tally)
     for failure in tally.failed[:1]:
@@ -64,7 +66,7 @@ def many(
     raise typer.Exit(bool(tally.failed or tally.missed()))
 
 
-def _run_all(progress: Progress, seeds: range, jobs: int, keep: int) -> None:
+def _run_all(progress: Progress, seeds: list[int], jobs: int, keep: int) -> None:
     tally = progress.tally
     before = time.monotonic()
     columns = (TextColumn("{task.description}"), BarColumn(), MofNCompleteColumn(), TimeRemainingColumn())
@@ -78,7 +80,7 @@ def _run_all(progress: Progress, seeds: range, jobs: int, keep: int) -> None:
             bars.advance(bar)
             if verdict.violation:
                 out.print(f"seed {verdict.seed}: {verdict.violation}", style="red", markup=False)
-            if verdict.violation or tally.seeds % SAVED_EVERY == 0 or tally.following == seeds.stop:
+            if verdict.violation or tally.seeds % SAVED_EVERY == 0 or verdict.seed == seeds[-1]:
                 progress.save()
             if len(tally.failed) >= keep:
                 break

@@ -110,6 +110,8 @@ class SimAppendFile:
         self._check()
         self._disk.changing()
         self._disk.syncs += 1
+        if self._disk.on_sync is not None:
+            self._disk.on_sync()
         if self._disk.failing_syncs:
             self._disk.failing_syncs -= 1
             self._file.lose(self._disk.rng)
@@ -160,6 +162,8 @@ class SimDisk:
 
         If the hook raises, the process ends in the middle of the operation.
         """
+        self.on_sync: Callable[[], None] | None = None
+        """A hook that is called during each sync of a file, to let time pass."""
         self._names: dict[str, _File] = {}
         self._durable_names: dict[str, _File] = {}
         self._versions: list[dict[str, _File]] = []
@@ -261,6 +265,7 @@ class SimDisk:
         self.failing_syncs = 0
         self.capacity_bytes = None
         self.on_change = None
+        self.on_sync = None
 
     def rot(self, name: str, offset: int, mask: int = 1) -> None:
         """Flip bits of one byte, on the disk and for readers."""

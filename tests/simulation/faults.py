@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-import contextlib
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
 from holdfast.core.clocks import JUMP_MS
 from holdfast_shard.formation import fill_directory, renew_formation, replaced_formation
 from holdfast_shard.node.members import MEMBERS_FILE
-from holdfast_shard.raft import MultiRaftHost, NotLeader
+from holdfast_shard.raft import MultiRaftHost, Replica
 from tests.simulation.disk import SimDisk
 from tests.simulation.plan import Fault
 from tests.simulation.processes import DAMAGE, DRIFT, SECTOR_BYTES, Machine, NodeMachine, RouterMachine
@@ -110,7 +109,7 @@ class Nemesis:
 
     def _leader(self, fault: Fault) -> NodeMachine:
         """Return the leader of a lock group, or another node if the group has no leader."""
-        leaders = [node for node in self._nodes for host in _hosts(node) if _leads(host, fault.second)]
+        leaders = [node for node in self._nodes if _leads(node, fault.second)]
         return leaders[0] if leaders else self._node(fault)
 
     def _application(self, fault: Fault) -> Applier:
@@ -204,11 +203,8 @@ class Nemesis:
         node = self._node(fault)
         self._kill([node], fault, power=fault.second % 2 == 1)
         node.port += 1
-        if fault.amount > 0.6 and node.disk.on_change is None and node.disk.exists(MEMBERS_FILE):
-            if fault.amount > 0.8:
-                node.disk.remove(MEMBERS_FILE)
-            else:
-                node.disk.rot(MEMBERS_FILE, fault.second * len(node.disk.read(MEMBERS_FILE)) // 12)
+        if fault.amount > 0.6:
+            _spoil_members(node.disk, fault)
 
     def pause_node(self, fault: Fault) -> None:
         self._pause(self._node(fault), fault)
@@ -293,16 +289,18 @@ class Nemesis:
     def transfer(self, fault: Fault) -> None:
         """Make a group's leader transfer its leadership."""
         node = self._leader(fault)
-        for host in _hosts(node):
-            for group, replica in host.replicas.items():
-                if replica.ready and not host.halted and node.process is not None:
-                    target = replica.peers[fault.second % len(replica.peers)] if replica.peers else node.number
-                    node.process.call(self._transfer, host, group, target, node.process.clock_s())
-                    return
+        for replica in node.replicas.values():
+            assert node.node is not None
+            assert node.process is not None
+            host = node.node.engine.host
+            if replica.ready and replica.peers and not host.halted:
+                target = replica.peers[fault.second % len(replica.peers)]
+                node.process.call(self._transfer, host, replica, target, node.process.clock_s())
+                return
 
-    def _transfer(self, host: MultiRaftHost, group: int, target: int, now: float) -> None:
-        with contextlib.suppress(NotLeader):  # it may have been deposed since
-            host.transfer(group, target, now)
+    def _transfer(self, host: MultiRaftHost, replica: Replica, target: int, now: float) -> None:
+        if replica.leading and target in replica.peers:  # Both may have changed since.
+            host.transfer(replica.group, target, now)
             self._world.count("state: leader transfer")
 
     # Links.
@@ -419,6 +417,34 @@ class Nemesis:
     def fail_sync(self, fault: Fault) -> None:
         self._node(fault).disk.failing_syncs = 1
 
+    def slow_sync(self, fault: Fault) -> None:
+        """Make each sync of a node take up to 200 ms, for which its event loop stands still."""
+        node = self._leader(fault) if fault.first % 2 else self._node(fault)
+
+        def stall() -> None:
+            if node.process is not None:
+                node.process.pause(0.2 * fault.amount)
+
+        node.disk.on_sync = stall
+        self._after(fault.seconds, setattr, node.disk, "on_sync", None)
+
+    def lose_members(self, fault: Fault) -> None:
+        """Restart a node with a ``members.json`` that is lost, damaged, or as it was some time before."""
+        node = self._node(fault)
+        disk = node.disk
+        older = disk.read(MEMBERS_FILE) if fault.amount < 0.6 and disk.exists(MEMBERS_FILE) else None
+
+        def restart() -> None:
+            node.kill(power=fault.second % 2 == 1)
+            disk.repair()
+            if older is None:
+                _spoil_members(disk, fault)
+            else:
+                disk.write_atomic(MEMBERS_FILE, older)
+            self._after(RESTART_S, self._start, node)
+
+        self._after(0.9 * fault.seconds, restart)
+
     def fill_disk(self, fault: Fault) -> None:
         disk = self._node(fault).disk
         disk.capacity_bytes = disk.used_bytes() + int(4000 * fault.amount)
@@ -447,10 +473,15 @@ class Nemesis:
         self._start(node)
 
 
-def _hosts(node: NodeMachine) -> list[MultiRaftHost]:
-    return [node.node.engine.host] if node.running and node.node is not None else []
+def _spoil_members(disk: SimDisk, fault: Fault) -> None:
+    """Delete or damage the ``members.json`` of a stopped node."""
+    if disk.on_change is None and disk.exists(MEMBERS_FILE):
+        if fault.amount > 0.8:
+            disk.remove(MEMBERS_FILE)
+        else:
+            disk.rot(MEMBERS_FILE, fault.second * len(disk.read(MEMBERS_FILE)) // 12)
 
 
-def _leads(host: MultiRaftHost, choice: int) -> bool:
-    groups = [group for group in host.replicas if group] or [0]
-    return host.replicas[groups[choice % len(groups)]].ready
+def _leads(node: NodeMachine, choice: int) -> bool:
+    replicas = [replica for group, replica in node.replicas.items() if group] or list(node.replicas.values())
+    return bool(replicas) and replicas[choice % len(replicas)].ready

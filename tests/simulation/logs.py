@@ -25,16 +25,18 @@ from holdfast_router.http.idempotency import ABANDONED_S
 from holdfast_shard.machine import EntryResult, LockMachine
 from holdfast_shard.machine.base import BaseMachine, parse_entry
 from holdfast_shard.machine.rows import OF_HELD, STOLEN, DelegatedHold
-from holdfast_shard.raft import Replica
+from holdfast_shard.raft import Proposal, Replica
 from tests.simulation.costs import Costs, work_by_tenant
 from tests.simulation.entries import Entries, Place, operations_of, row_of
 from tests.simulation.lateness import Lateness
+from tests.simulation.membership import Membership
 from tests.simulation.processes import DRIFT
 from tests.simulation.watch import NEIGHBOUR, TENANT, Watch
 from tests.simulation.world import Violation
 
 if TYPE_CHECKING:
     from holdfast_shard.machine.rows import Hold, Lock
+    from holdfast_shard.node.engine_loop import EngineLoop
     from holdfast_shard.raft.log import Log
     from tests.simulation.processes import NodeMachine
 
@@ -69,20 +71,28 @@ class _Log:
 
 
 class _Owner:
-    """A wrapper around a replica that calls a hook when the replica becomes leader.
+    """A wrapper around a replica that reports its campaigns, votes and victories.
 
     The replica itself may be compiled, in which case its methods cannot be patched.
     """
 
-    def __init__(self, replica: Replica, heard: Callable[[], None]) -> None:
+    def __init__(self, replica: Replica, membership: Membership) -> None:
         self._replica = replica
-        self._heard = heard
+        self._membership = membership
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._replica, name)
 
+    def vote_requests(self, peer: int, term: int, last_index: int, last_term: int) -> None:
+        self._membership.asks_for_votes(self._replica)
+        self._replica.vote_requests(peer, term, last_index, last_term)
+
+    def vote_given(self, peer: int, term: int) -> None:
+        self._membership.votes(self._replica)
+        self._replica.vote_given(peer, term)
+
     def became_leader(self) -> None:
-        self._heard()
+        self._membership.became_leader(self._replica)
         self._replica.became_leader()
 
 
@@ -132,8 +142,7 @@ class Logs:
         self._lateness = {group: Lateness(watch, group, self._nodes.values()) for group in watch.levels if group}
         self._proposed: dict[tuple[int, int, int], float] = {}
         """The time at which each entry was proposed, by (group, term, index)."""
-        self._leaders: dict[tuple[int, int], int] = {}
-        """The leader of each (group, term)."""
+        self.membership = Membership(watch.world, watch.formation)
         self._copies: Counter[bytes] = Counter()
         """For each batch, the number of copies that routers received and did not definitely reject."""
         self._refused: dict[bytes, str] = {}
@@ -149,32 +158,31 @@ class Logs:
     def watch_node(self, machine: NodeMachine) -> None:
         node = machine.node
         assert node is not None
+        assert machine.process is not None
         self._nodes[machine.number] = machine
-        for group, service in node.engine.services.items():
-            propose = service._propose
-
-            def proposing(group: int, payload: bytes, now: float, propose: object = propose) -> object:
-                proposal = propose(group, payload, now)  # type: ignore[operator]
-                self._proposed.setdefault((group, proposal.term, proposal.index), self._world.now)
-                return proposal
-
-            service._propose = proposing  # type: ignore[assignment]
         node.executor._engine = _Engine(node.engine, self._world.count)
-        journal = node.engine.journal
-        if journal.torn is not None:
+        if node.engine.journal.torn is not None:
             self._world.count("state: torn tail cut")
-        for group, replica in node.engine.host.replicas.items():
-            replica.engine._owner = _Owner(replica, partial(self._became_leader, machine, replica))
-            replica.log.on_truncate = partial(self._truncated, replica.log, replica.log.on_truncate)
-            state = node.engine.machines[group]
-            watched = _Machine(state, partial(self._apply, group, state), self._world.count)
-            replica.applier._machine = replica.compaction._machine = watched
 
-    def _became_leader(self, machine: NodeMachine, replica: Replica) -> None:
-        before = self._leaders.setdefault((replica.group, replica.term), machine.number)
-        if before != machine.number:
-            text = f"group {replica.group}, term {replica.term}: nodes {before} and {machine.number}"
-            self._violate("one leader in a term", text)
+        def look() -> None:
+            for replica in self.membership.look(machine, node.engine.host.replicas):
+                self._watch_replica(node.engine, replica)
+
+        look()
+        machine.process.on_turn = look
+
+    def _watch_replica(self, engine: EngineLoop, replica: Replica) -> None:
+        service, state = engine.services[replica.group], engine.machines[replica.group]
+        service._propose = partial(self._propose, service._propose)
+        replica.engine._owner = _Owner(replica, self.membership)
+        replica.log.on_truncate = partial(self._truncated, replica.log, replica.log.on_truncate)
+        watched = _Machine(state, partial(self._apply, replica, state), self._world.count)
+        replica.applier._machine = replica.compaction._machine = watched
+
+    def _propose(self, propose: Callable[..., Proposal], group: int, payload: bytes, now: float) -> Proposal:
+        proposal = propose(group, payload, now)
+        self._proposed.setdefault((group, proposal.term, proposal.index), self._world.now)
+        return proposal
 
     def _truncated(self, log: Log, notify: Callable[[int], None], last: int) -> None:
         if log.first_index <= log.commit_index:  # Otherwise a snapshot is replacing the whole log.
@@ -202,7 +210,10 @@ class Logs:
 
     # Entries.
 
-    def _apply(self, group: int, machine: BaseMachine, index: int, term: int, payload: bytes | None) -> EntryResult:
+    def _apply(
+        self, replica: Replica, machine: BaseMachine, index: int, term: int, payload: bytes | None
+    ) -> EntryResult:
+        group = replica.group
         log = self._logs.setdefault(group, _Log())
         work = work_by_tenant(machine) if index > log.frontier and isinstance(machine, LockMachine) else {}
         result = machine.apply(index, term, payload)
@@ -215,6 +226,7 @@ class Logs:
         else:
             log.frontier = index
             log.digests[index] = machine.digest
+            self.membership.committed(replica, machine, index, term)
             self._first(group, log, machine, index, term, payload, result, work)
         return result
 

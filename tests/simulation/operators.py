@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import asyncio
-from typing import TYPE_CHECKING
+from collections.abc import Coroutine
+from typing import TYPE_CHECKING, Any
 
 import holdfast
-from tests.simulation.lines import Call, Http, NoAnswer, Refused, ask
+from tests.simulation.lines import Call, Fields, Http, NoAnswer, Refused, ask
 from tests.simulation.processes import ClientMachine, forever_connect
 
 if TYPE_CHECKING:
@@ -28,12 +29,31 @@ class Operator:
         self._front = Http(key)
         self.upgrades = upgrades
         """Whether an upgrade is still to be completed."""
+        self.refusal = ""
+        """The last error that a request got."""
 
     def start(self) -> None:
         process = self._machine.boot()
         process.spawn(self._break(process), "breaking")
         if self.upgrades:
             process.spawn(self._upgrade(), "upgrade")
+
+    def spawn(self, work: Coroutine[Any, Any, None], name: str) -> None:
+        assert self._machine.process is not None
+        self._machine.process.spawn(work, name)
+
+    async def insist(self, fields: Fields) -> Fields:
+        """Repeat an administrative request through any router until it succeeds, and return the response."""
+        request = self._front.request("admin", fields, "")
+        while True:
+            router = self._machine.chance.choice(self._machine.routers)
+            try:
+                async with asyncio.timeout(PATIENCE_S):
+                    came = await ask(Call(), router.host, self._front.port, request)
+                return self._front.answer("admin", came)
+            except (Refused, NoAnswer, TimeoutError) as error:
+                self.refusal = repr(error)
+                await asyncio.sleep(AGAIN_S)
 
     async def _break(self, process: Process) -> None:
         client = await forever_connect(self._machine, process)
@@ -48,15 +68,7 @@ class Operator:
 
     async def _upgrade(self) -> None:
         """Retry the upgrade until it succeeds. It needs every server to be up, and resumes after an interruption."""
-        chance = self._machine.chance
-        await asyncio.sleep(chance.uniform(*UPGRADE_S))
-        request = self._front.request("admin", {"type": "cluster.upgrade"}, "")
-        while self.upgrades:
-            try:
-                async with asyncio.timeout(PATIENCE_S):
-                    came = await ask(Call(), chance.choice(self._machine.routers).host, self._front.port, request)
-                self._front.answer("admin", came)
-                self.upgrades = False
-            except (Refused, NoAnswer, TimeoutError):
-                await asyncio.sleep(AGAIN_S)
+        await asyncio.sleep(self._machine.chance.uniform(*UPGRADE_S))
+        await self.insist({"type": "cluster.upgrade"})
+        self.upgrades = False
         self._machine.world.count("state: upgraded")

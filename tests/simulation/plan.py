@@ -18,6 +18,8 @@ STEPS_UNDER_A_TOTAL = 390
 FAULTS = (6, 14)
 FAULTS_S = (4.0, 9.0)
 """The range of durations of the fault phase."""
+CHANGE_S = 2.0
+"""The time for which the fault phase lasts at least after a change of the cluster."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -84,6 +86,28 @@ class Outage:
 
 
 @dataclass(frozen=True, slots=True)
+class Change:
+    """An operator's command that changes the cluster. ``what`` names a method of ``changes.Changes``."""
+
+    at: float
+    what: str
+    number: int = 0
+
+
+@dataclass(frozen=True, slots=True)
+class Ambush:
+    """A fault that waits for a step of a change, and then hits a node that takes part in it (``ambushes.py``)."""
+
+    moment: str
+    victim: str
+    how: str
+    """The method of ``faults.Nemesis`` that hits the node."""
+    skips: int = 0
+    """The number of such moments that pass first."""
+    seconds: float = 0.5
+
+
+@dataclass(frozen=True, slots=True)
 class Plan:
     seed: int
     groups: int
@@ -118,10 +142,17 @@ class Plan:
     outage: Outage | None = None
     restores: bool = False
     """Whether the run ends with a backup, the loss of all servers and a restore (``restores.py``)."""
+    replicas: int = 0
+    """The number of replicas with which each lock group starts, or 0 for one on every node."""
+    meta_replicas: int = 0
+    """The same for the meta group, or 0 for the usual number. The controller corrects any other number."""
+    changes: tuple[Change, ...] = ()
+    ambushes: tuple[Ambush, ...] = ()
 
     @property
     def faults_end(self) -> float:
-        return max((fault.at + fault.seconds for fault in self.faults), default=0.0)
+        ends = [fault.at + fault.seconds for fault in self.faults] + [change.at + CHANGE_S for change in self.changes]
+        return max(ends, default=0.0)
 
     def without_fault(self, index: int) -> Plan:
         return replace(self, faults=self.faults[:index] + self.faults[index + 1 :])
@@ -252,7 +283,11 @@ RECIPE_STEPS: dict[str, dict[str, tuple[int, tuple[str, ...]]]] = {
 """The weight of each step, and the names that it draws from."""
 
 
-def make_plan(seed: int) -> Plan:
+def draw_plan(seed: int, nodes: int = 0, load: float = 1.0) -> Plan:
+    """Draw the plan of a cluster whose nodes stay the same. ``nodes`` is their number, or 0 to draw it too.
+
+    A ``load`` below 1 makes the run cheaper: it has that fraction of the calls, and neither a siege nor an outage.
+    """
     chance = random.Random(f"{seed}/plan")
     routers = chance.choice((1, 2, 2))
     groups = chance.choice((1, 2, 2))
@@ -261,7 +296,7 @@ def make_plan(seed: int) -> Plan:
     lasts = chance.uniform(*FAULTS_S)
     count = chance.randint(*CLIENTS)
     total = chance.choice(TOTALS)
-    per_worker = (STEPS_UNDER_A_TOTAL if total else STEPS_PER_RUN) // (count * WORKERS) + 1
+    per_worker = int(load * (STEPS_UNDER_A_TOTAL if total else STEPS_PER_RUN)) // (count * WORKERS) + 1
     busy = chance.choice((0.3, 0.6, 1.0))
     pace = busy * lasts / per_worker
 
@@ -284,11 +319,11 @@ def make_plan(seed: int) -> Plan:
         else each
         for number, each in enumerate(clients)
     )
-    drawn = [_fault(chance, lasts) for _ in range(chance.randint(*FAULTS))]
+    drawn = [draw_fault(chance, lasts) for _ in range(chance.randint(*FAULTS))]
     if chance.random() < FLAKY_SHARE:
         drawn.append(Fault(1.0, "flaky", seconds=round(lasts, 3)))
     faults = tuple(sorted(drawn, key=lambda fault: fault.at))
-    nodes = chance.choice(NODES)
+    nodes = nodes or chance.choice(NODES)
     if nodes == 1:
         faults = tuple(replace(fault, what="kill_node") if fault.what in NEEDS_PEERS else fault for fault in faults)
     neighbour = chance.random() < NEIGHBOUR_SHARE
@@ -300,7 +335,7 @@ def make_plan(seed: int) -> Plan:
         clients,
         faults,
         total,
-        OPERATIONS_MIN,
+        int(load * OPERATIONS_MIN),
         nodes,
         chance.choice(LEVELS),
         freed_max,
@@ -308,16 +343,16 @@ def make_plan(seed: int) -> Plan:
         neighbour,
         upgrades=chance.random() < UPGRADED_SHARE,
     )
-    if chance.random() < SIEGE_SHARE:
+    if chance.random() < SIEGE_SHARE and load == 1:
         plan = _with_siege(plan)
     elif chance.random() < ROBBED_AGENT_SHARE:
         plan = with_robbed_agent(plan, chance.choice(("steal_now", "force_now")))
     plan = replace(plan, steps_max=chance.choice(STEPS_MAX[:2] if neighbour else STEPS_MAX))
     recipes = random.Random(f"{seed}/recipes")
     if seed >= RECIPES_FROM and recipes.random() < RECIPES_SHARE:
-        plan = _with_recipes(plan, recipes, lasts, ttls)
+        plan = _with_recipes(plan, recipes, lasts, ttls, load)
     outages = random.Random(f"{seed}/outage")
-    if seed >= OUTAGES_FROM and outages.random() < OUTAGE_SHARE:
+    if seed >= OUTAGES_FROM and outages.random() < OUTAGE_SHARE and load == 1:
         plan = with_outage(plan, Outage(outages.randrange(3), outages.choice(FAILURES), outages.random() < 0.5))
     moves = random.Random(f"{seed}/moves")
     if seed >= MOVES_FROM and plan.nodes > 1 and plan.outage is None and moves.random() < MOVES_SHARE:
@@ -332,7 +367,9 @@ def _with_moves(plan: Plan, chance: random.Random, lasts: float) -> Plan:
     """Add changes of address. One node stays, because a restarted router needs one right address in its formation."""
     movers = chance.sample(range(plan.nodes), plan.nodes - 1)
     moves = [
-        replace(_fault(chance, lasts), what="move_node", first=chance.choice(movers), seconds=round(chance.random(), 3))
+        replace(
+            draw_fault(chance, lasts), what="move_node", first=chance.choice(movers), seconds=round(chance.random(), 3)
+        )
         for _ in range(chance.randint(1, 4))
     ]
     return replace(plan, faults=(*plan.faults, *moves))
@@ -340,16 +377,16 @@ def _with_moves(plan: Plan, chance: random.Random, lasts: float) -> Plan:
 
 def with_outage(plan: Plan, outage: Outage) -> Plan:
     """Add an outage, and change the cluster to the shape that it needs."""
-    return replace(plan, outage=outage, nodes=4, groups=2, routers=2, total=0)
+    return replace(plan, outage=outage, nodes=4, replicas=3, groups=2, routers=2, total=0)
 
 
-def _with_recipes(plan: Plan, chance: random.Random, lasts: float, ttls: tuple[float, ...]) -> Plan:
+def _with_recipes(plan: Plan, chance: random.Random, lasts: float, ttls: tuple[float, ...], load: float) -> Plan:
     """Add recipe workers to each SDK client. A run uses only a few recipes, so that their calls interact."""
     recipes = tuple(chance.sample(list(RECIPE_STEPS), chance.choice((1, 2, 3))))
     names = [name for recipe in recipes for _, names in RECIPE_STEPS[recipe].values() for name in names[:3]]
     meddling = chance.choice(MEDDLING_SHARES)
     clients = plan.clients + (Client(True, ()),) * (RECIPE_CLIENTS_MIN - sum(each.sdk for each in plan.clients))
-    per_worker = RECIPE_STEPS_PER_RUN // (WORKERS * sum(each.sdk for each in clients))
+    per_worker = int(load * RECIPE_STEPS_PER_RUN) // (WORKERS * sum(each.sdk for each in clients))
 
     def meddle(step: Step) -> Step:
         if step.what in ("permits", "session", "attach") or chance.random() >= meddling:
@@ -456,7 +493,7 @@ def _step(
     )
 
 
-def _fault(chance: random.Random, lasts: float) -> Fault:
+def draw_fault(chance: random.Random, lasts: float) -> Fault:
     what = chance.choices(list(FAULT_KINDS), list(FAULT_KINDS.values()))[0]
     longest = 6.0 if what in LONG and chance.random() < 0.3 else 2.0
     return Fault(

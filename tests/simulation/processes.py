@@ -17,7 +17,7 @@ from holdfast_router.process import Router
 from holdfast_shard.formation import Formation, fill_directory
 from holdfast_shard.node.environment import NodeEnvironment
 from holdfast_shard.node.process import Node
-from holdfast_shard.raft import LogDamaged, ReplicaConfig
+from holdfast_shard.raft import LogDamaged, Replica, ReplicaConfig
 from holdfast_shard.raft.disk import DiskError
 from holdfast_shard.raft.journal import JournalDamaged, JournalFailed
 from holdfast_shard.raft.snapshots import SnapshotDamaged
@@ -119,6 +119,11 @@ class NodeMachine(Machine):
         self.failure: BaseException | None = None
         """The error with which the last process exited by itself."""
         self._on_start = on_start
+
+    @property
+    def replicas(self) -> dict[int, Replica]:
+        """The replicas of the running process, by group."""
+        return self.node.engine.host.replicas if self.running and self.node is not None else {}
 
     def start(self) -> None:
         self.failure = None

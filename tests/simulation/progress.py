@@ -22,8 +22,8 @@ class _Saved(msgspec.Struct):
 class Progress:
     """The progress through the seeds from ``first``, for the current version of the sources."""
 
-    def __init__(self, first: int) -> None:
-        self._file = FOLDER / f"sim-{first}.json"
+    def __init__(self, first: int, *, only_changes: bool = False) -> None:
+        self._file = FOLDER / f"sim-{first}{'-changes' if only_changes else ''}.json"
         self._sources = _digest()
         self.outdated = False
         """Whether saved progress was discarded because the sources have changed."""

@@ -28,7 +28,10 @@ from holdfast_router.dispatch.group import GroupDispatch
 from holdfast_router.dispatch.records import Outcome, PendingBatch
 from holdfast_router.http.connection import Exchange
 from holdfast_shard.formation import BUILT_IN_TENANT, VERSION_OF_LEVEL_1, Formation, new_formation
+from holdfast_shard.machine import META_GROUP
 from tests.simulation.agents import with_agent
+from tests.simulation.ambushes import Ambushes
+from tests.simulation.changes import Changes
 from tests.simulation.faults import Nemesis
 from tests.simulation.idle import Idle
 from tests.simulation.lines import is_cut, listen
@@ -125,14 +128,20 @@ def _hurried_controller(plan: Plan) -> contextlib.AbstractContextManager[object]
 
 
 @cache
-def formation_of(count: int, groups: int, total: int, level: int, doomed: int | None) -> Formation:
+def formation_of(
+    count: int, groups: int, total: int, level: int, doomed: int | None, replicas: int, meta_replicas: int
+) -> Formation:
     """Return a formation with fixed identities and keys in place of random ones, so that runs are reproducible.
 
-    The group ``doomed`` is placed so that it can lose its majority alone. Otherwise every node has every group.
+    The group ``doomed`` is placed so that it can lose its majority alone. See ``Plan`` for the other arguments.
     """
     addresses = [f"node{number}:{NODE_PORT}" for number in range(1, count + 1)]
-    formation, *_ = new_formation(addresses, groups, count if doomed is None else len(DOOMED_NODES), 0)
-    placed = (GroupRecord(group, DOOMED_NODES if group == doomed else HEALTHY_NODES) for group in range(groups + 1))
+    formation, *_ = new_formation(addresses, groups, replicas or count, 0)
+    placed = list(formation.groups)
+    if doomed is not None:
+        placed = [GroupRecord(group, DOOMED_NODES if group == doomed else HEALTHY_NODES) for group in range(groups + 1)]
+    if meta_replicas:
+        placed[META_GROUP] = GroupRecord(META_GROUP, tuple(range(1, meta_replicas + 1)))
     nodes = tuple(NodeRecord(node.node, node.address, f"identity-{node.node}") for node in formation.nodes)
     keys = {
         number: (key_record(text, "first", KeyRole.ADMIN, "", 0, bytes(SALT_BYTES)),)
@@ -150,7 +159,7 @@ def formation_of(count: int, groups: int, total: int, level: int, doomed: int | 
         cluster="simulated",
         secret="secret",
         nodes=nodes,
-        groups=formation.groups if doomed is None else tuple(placed),
+        groups=tuple(placed),
         tenants=tenants,
         first_level=level,
         requires=level,
@@ -162,7 +171,10 @@ class Run:
         self.plan = plan
         world = self.world = World(plan.seed)
         world.trace = [] if trace else None
-        formation = formation_of(plan.nodes, plan.groups, plan.total, plan.level, plan.outage and plan.outage.group)
+        formation = formation_of(
+            plan.nodes, plan.groups, plan.total, plan.level, plan.outage and plan.outage.group, plan.replicas,
+            plan.meta_replicas,
+        )  # fmt: skip
         self.watch = Watch(world, formation)
         self.logs = Logs(self.watch, plan.total)
         self.nodes = [
@@ -268,6 +280,10 @@ class Run:
         self.operator.start()
         if self.plan.neighbour:
             self.neighbour.start()
+        changes = Changes(world, self.operator, self.logs.membership, self.nodes)
+        if self.plan.changes:
+            changes.start(self.plan.changes)
+        self.logs.membership.on_moment = Ambushes(world, self.plan, nemesis, self.nodes).on_moment
         nemesis.schedule(self.plan.faults)
         world.run(self.plan.faults_end)
         nemesis.end()
@@ -279,6 +295,8 @@ class Run:
             # Each makes two calls at least.
             self.applications[0].make_up((Step("hold", "name-0"),) * (missing // 2 + 1))
             self._await_clients()
+        if self.plan.changes:
+            changes.check()
         if self.plan.recipes:
             world.run(self.plan.faults_end + RESTARTED_S)
             self.recipes.check_when_calm(ANSWERED_S)

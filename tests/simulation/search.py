@@ -5,7 +5,7 @@ from __future__ import annotations
 import faulthandler
 import gc
 import multiprocessing
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import ExitStack, closing
 from dataclasses import dataclass
 from itertools import cycle
@@ -14,8 +14,9 @@ from multiprocessing.connection import Connection
 import msgspec
 import pytest
 
-from tests.simulation.plan import FAULT_KINDS, OPERATIONS_MIN, RECIPE_STEPS, make_plan
+from tests.simulation.plan import FAULT_KINDS, RECIPE_STEPS
 from tests.simulation.run import Verdict, run
+from tests.simulation.seeds import CHANGE_FAULTS, MOMENTS, has_changes, make_plan
 
 FAULTS_MIN = 5
 """The minimum number of faults for a run to count."""
@@ -134,6 +135,18 @@ STATES = (
 )
 """The states that a set of runs must reach, in addition to every kind of fault."""
 
+CHANGE_STATES = (
+    *MOMENTS,
+    *(f"ambush: {moment}" for moment in MOMENTS),
+    "change settled",
+    "list of voters truncated",
+    "newcomer withdrawn",
+    "replica deleted and created again",
+    "sole voter got a partner",
+    "voters of the meta group changed",
+)
+"""The states that the runs with changes of the cluster must reach."""
+
 
 @dataclass(frozen=True, slots=True)
 class Found:
@@ -171,13 +184,14 @@ class Tally(msgspec.Struct):
     reached: dict[str, int] = {}
     """The number of runs that reached each state."""
     failed: list[Failure] = []
-
-    @property
-    def seeds(self) -> int:
-        return self.following - self.first
+    seeds: int = 0
+    with_changes: int = 0
+    """The number of runs in which the cluster changed."""
 
     def add(self, verdict: Verdict) -> None:
-        self.following += 1
+        self.following = verdict.seed + 1
+        self.seeds += 1
+        self.with_changes += has_changes(verdict.seed)
         self.simulated_s += verdict.seconds
         for what, times in verdict.counts.items():
             self.counts[what] = self.counts.get(what, 0) + times
@@ -186,20 +200,26 @@ class Tally(msgspec.Struct):
             self.failed.append(Failure(verdict.seed, verdict.rule, verdict.violation))
 
     def missed(self) -> list[str]:
-        """Return the states that too few runs reached, or an empty list if there are too few runs to judge."""
-        if self.seeds < 5 / SHARE_MIN:
-            return []
-        wanted = [f"state: {state}" for state in STATES] + [
-            f"fault: {kind}" for kind in (*FAULT_KINDS, "flaky", "move_node")
-        ]
-        return [what for what in wanted if self.reached.get(what, 0) < self.seeds * SHARE_MIN]
+        """Return the states and faults that too few of the runs that are meant for them have reached."""
+        ordinary = self._missed(STATES, (*FAULT_KINDS, "flaky", "move_node"), self.seeds - self.with_changes)
+        return ordinary + self._missed(CHANGE_STATES, CHANGE_FAULTS, self.with_changes)
+
+    def _missed(self, states: Iterable[str], faults: Iterable[str], runs: int) -> list[str]:
+        if runs < 5 / SHARE_MIN:
+            return []  # There are too few runs to judge.
+        wanted = [f"state: {state}" for state in states] + [f"fault: {kind}" for kind in faults]
+        return [what for what in wanted if self.reached.get(what, 0) < runs * SHARE_MIN]
 
 
 class WorkerCrashed(Exception):
     """A worker process has exited without a verdict on its seed."""
 
+    def __init__(self, seed: int, how: str) -> None:
+        super().__init__(f"seed {seed}: the worker process {how}")
+        self.seed = seed
 
-def search(seeds: range, jobs: int) -> Iterator[Verdict]:
+
+def search(seeds: Sequence[int], jobs: int) -> Iterator[Verdict]:
     """Run the seeds and yield their verdicts in order. Raise :class:`WorkerCrashed` if a worker process dies."""
     if jobs == 1:
         yield from map(_run, seeds)
@@ -213,7 +233,7 @@ def search(seeds: range, jobs: int) -> Iterator[Verdict]:
 class _Worker:
     """A process that runs its seeds in order. ``multiprocessing.Pool`` would wait forever for one that has crashed."""
 
-    def __init__(self, seeds: range) -> None:
+    def __init__(self, seeds: Sequence[int]) -> None:
         context = multiprocessing.get_context("spawn")
         self._line, theirs = context.Pipe()
         self._process = context.Process(target=_work, args=(theirs, _run, seeds), daemon=True)
@@ -228,7 +248,7 @@ class _Worker:
             self._process.join()
             code = self._process.exitcode or 0
             how = f"was killed by signal {-code}" if code < 0 else f"exited with status {code}"
-            raise WorkerCrashed(f"seed {seed}: the worker process {how}") from None
+            raise WorkerCrashed(seed, how) from None
         return verdict
 
     def close(self) -> None:
@@ -237,7 +257,7 @@ class _Worker:
         self._line.close()
 
 
-def _work(line: Connection, run_seed: Callable[[int], Verdict], seeds: range) -> None:
+def _work(line: Connection, run_seed: Callable[[int], Verdict], seeds: Sequence[int]) -> None:
     faulthandler.enable()
     gc.freeze()  # so that garbage collections do not have to scan the imported modules
     for seed in seeds:
@@ -245,11 +265,12 @@ def _work(line: Connection, run_seed: Callable[[int], Verdict], seeds: range) ->
 
 
 def _run(seed: int) -> Verdict:
-    verdict = run(make_plan(seed))
+    plan = make_plan(seed)
+    verdict = run(plan)
     if seed % COLLECT_EVERY == 0:
         gc.collect()
     if not verdict.violation and (
-        verdict.counts["operations"] < OPERATIONS_MIN or verdict.counts["faults"] < FAULTS_MIN
+        verdict.counts["operations"] < plan.operations_min or verdict.counts["faults"] < FAULTS_MIN
     ):
         text = f"only {verdict.counts['operations']} operations and {verdict.counts['faults']} faults"
         return Verdict(seed, f"a run proves something: {text}", "a run proves something", 0.0, verdict.counts, [])

@@ -34,6 +34,10 @@ def _smaller(plan: Plan) -> Iterator[Plan]:
         yield replace(plan, operations_min=0)
     for faults in _less(plan.faults):
         yield replace(plan, faults=faults)
+    for ambushes in _less(plan.ambushes):
+        yield replace(plan, ambushes=ambushes)
+    for changes in _less(plan.changes):
+        yield replace(plan, changes=changes)
     for clients in _less(plan.clients):
         if clients:
             yield replace(plan, clients=clients)

@@ -16,9 +16,10 @@ from typer.testing import CliRunner
 from holdfast.core import lease, session
 from tests.simulation import progress, search
 from tests.simulation.__main__ import app
-from tests.simulation.plan import RECIPE_STEPS, Plan, make_plan
+from tests.simulation.plan import RECIPE_STEPS, Plan
 from tests.simulation.run import Verdict, run
 from tests.simulation.search import first_failure
+from tests.simulation.seeds import CHANGES_FROM, make_plan
 from tests.simulation.shrink import shrink
 
 SHORT = 5
@@ -40,7 +41,7 @@ def test_simulated_recipes_violate_no_guarantee() -> None:
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("seed", [SHORT, *WITH_RECIPES])
+@pytest.mark.parametrize("seed", [SHORT, *WITH_RECIPES, CHANGES_FROM])
 def test_same_seed_produces_same_trace_regardless_of_hash_seed(seed: int) -> None:
     traces = set()
     for hash_seed in ("1", "2"):

@@ -136,6 +136,7 @@ class Ask:
 class Watch:
     def __init__(self, world: World, formation: Formation) -> None:
         self.world = world
+        self.formation = formation
         self._owners = unpack_slots(formation.slots)
         self.first_level = formation.first_level
         self.levels = {record.group: formation.first_level for record in formation.groups}

@@ -1,0 +1,45 @@
+"""Aims faults at the steps of a change of the cluster, which are too short for faults at random times to hit."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from holdfast_shard.machine import META_GROUP
+from tests.simulation.plan import Ambush, Fault, Plan
+
+if TYPE_CHECKING:
+    from tests.simulation.faults import Nemesis
+    from tests.simulation.processes import NodeMachine
+    from tests.simulation.world import World
+
+
+class Ambushes:
+    def __init__(self, world: World, plan: Plan, nemesis: Nemesis, nodes: list[NodeMachine]) -> None:
+        self._world = world
+        self._nemesis = nemesis
+        self._nodes = nodes
+        self._ends = plan.faults_end
+        self._skips = {ambush: ambush.skips for ambush in plan.ambushes}
+        """The number of moments that each ambush still lets pass."""
+
+    def on_moment(self, moment: str, group: int, subject: int) -> None:
+        for ambush in self._skips:
+            if ambush.moment == moment:
+                self._skips[ambush] -= 1
+                if self._skips[ambush] == -1 and self._world.now < self._ends:
+                    self._strike(ambush, group, subject)
+
+    def _strike(self, ambush: Ambush, group: int, subject: int) -> None:
+        now = self._world.now
+        seconds = min(ambush.seconds, self._ends - now)
+        for position, node in enumerate(self._nodes):
+            if _is_victim(ambush.victim, node, group, subject):
+                self._world.count(f"state: ambush: {ambush.moment}")
+                self._nemesis.schedule((Fault(now, ambush.how, position, ambush.skips, seconds, amount=0.5),))
+
+
+def _is_victim(victim: str, node: NodeMachine, group: int, subject: int) -> bool:
+    if victim == "subject":
+        return node.number == subject
+    replica = node.replicas.get(META_GROUP if victim == "controller" else group)
+    return victim == "all" or (replica is not None and replica.leading)

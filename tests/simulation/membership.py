@@ -1,0 +1,268 @@
+"""Follows the replicas and voters of every group as they change, and checks Raft's guarantees across the changes.
+
+The first replica to apply a CONFIG entry shows which voters were committed. Each node is looked at after every
+iteration of its event loop, so a node that is down counts with the replicas that it had when it stopped.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, NamedTuple
+
+from holdfast.protocol.layout import Layout, genesis_layout
+from holdfast.protocol.levels import HARDENED
+from holdfast_shard.machine import META_GROUP, MetaMachine
+from holdfast_shard.raft import Replica
+from holdfast_shard.raft.log import CONFIG
+from holdfast_shard.raft.voters import VoterList
+from tests.simulation.world import Violation
+
+if TYPE_CHECKING:
+    from holdfast_shard.formation import Formation
+    from holdfast_shard.machine.base import BaseMachine
+    from tests.simulation.disk import SimDisk
+    from tests.simulation.processes import NodeMachine
+    from tests.simulation.world import World
+
+SURVIVE = "committed entries survive"
+NEEDED = "no needed replica is deleted"
+STATELESS = "no vote without state"
+
+
+class _Phase(NamedTuple):
+    """The part of a replica's state whose changes are steps of a change of the cluster."""
+
+    replica: Replica
+    has_state: bool
+    is_receiving: bool
+    config_index: int
+    voters: tuple[int, ...]
+
+    @staticmethod
+    def of(replica: Replica) -> _Phase:
+        is_receiving = not replica.has_state and replica.leader is not None
+        return _Phase(replica, replica.has_state, is_receiving, replica.config_index, replica.voters)
+
+
+@dataclass(slots=True)
+class _Copy:
+    """The history of one group on one disk."""
+
+    phase: _Phase | None = None
+    """The replica as it was last seen, or None if there is none."""
+    term: int = 0
+    """The durable term when the replica was last deleted."""
+    position: tuple[int, int] = (0, 0)
+    """The term and index of its last durable entry at that time."""
+
+
+@dataclass(slots=True)
+class _Group:
+    committed: VoterList
+    history: dict[int, tuple[int, ...]]
+    """All committed lists of voters, by index."""
+    appended: set[tuple[int, ...]] = field(default_factory=set)
+    """The lists that logs have had after the committed one. A leader counts with such a list at once."""
+    last: tuple[int, int] = (0, 0)
+    """The index and term of the last entry that any replica has applied."""
+    leaders: dict[int, int] = field(default_factory=dict)
+    """The leader of each term."""
+    level: int = 0
+
+
+class Membership:
+    def __init__(self, world: World, formation: Formation) -> None:
+        self._world = world
+        self.layout: Layout = genesis_layout(formation.nodes, formation.groups)
+        """The layout as of the last entry that any replica of the meta group has applied."""
+        self._first = {each.group: each.voters for each in self.layout.groups}
+        self._groups = {
+            group: _Group(VoterList(voters, 0, 0), {0: voters}, level=formation.first_level)
+            for group, voters in self._first.items()
+        }
+        self._disks: dict[int, SimDisk] = {}
+        self._copies: dict[int, dict[int, _Copy]] = {}
+        """The copies by node and group."""
+        self.on_moment: Callable[[str, int, int], None] = lambda moment, group, node: None
+        """A hook that is called with each of ``seeds.MOMENTS``, its group, and the node whose replica it concerns."""
+
+    def voters(self, group: int) -> tuple[int, ...]:
+        """Return the committed voters of a group."""
+        return self._groups[group].committed.voters
+
+    def _violate(self, rule: str, text: str) -> None:
+        self._world.violate(Violation(rule, text))
+
+    def _announce(self, moment: str, group: int, nodes: Iterable[int]) -> None:
+        for node in sorted(nodes):
+            self._world.note(f"group {group}, node {node}: {moment}")
+            self._world.count(f"state: {moment}")
+            self.on_moment(moment, group, node)
+
+    # Replicas.
+
+    def look(self, machine: NodeMachine, replicas: dict[int, Replica]) -> list[Replica]:
+        """Check how a node's replicas have changed since the last call, and return those that are new."""
+        node, new = machine.number, []
+        is_first = self._disks.get(node) is not machine.disk
+        if is_first:
+            self._disks[node] = machine.disk
+            self._copies[node] = {group: _Copy() for group in self._groups}
+        for group, copy in self._copies[node].items():
+            replica = replicas.get(group)
+            before, after = copy.phase, replica and _Phase.of(replica)
+            if before == after:
+                continue
+            copy.phase = after
+            if after is not None and (before is None or before.replica is not replica):
+                new.append(after.replica)
+            if before is not None and before.has_state and not (after and after.has_state):
+                self._deleted(node, group, copy, before.replica)
+            if after is not None and not is_first:
+                self._changed(node, group, copy, before, after)
+        return new
+
+    def _deleted(self, node: int, group: int, copy: _Copy, replica: Replica) -> None:
+        if node in self.voters(group):
+            self._violate(NEEDED, f"node {node} has deleted group {group}, whose voters are {self.voters(group)}")
+        durable = replica.durability
+        if durable.term_is_durable():
+            copy.term = replica.term
+        copy.position = (replica.log.term_at(durable.index) or 0, durable.index)
+        self._announce("replica deleted", group, [node])
+
+    def _changed(self, node: int, group: int, copy: _Copy, before: _Phase | None, after: _Phase) -> None:
+        replica = after.replica
+        if replica.term < copy.term:
+            self._violate("terms rise", f"node {node} had term {copy.term} in group {group}, and has {replica.term}")
+        if before is None:
+            self._announce("replica created", group, [node])
+            if copy.position > (0, 0):
+                self._world.count("state: replica deleted and created again")
+        if after.is_receiving:
+            self._announce("snapshot on its way", group, [node])
+        if after.has_state and not (before and before.has_state):
+            self._got_state(node, group, copy, replica)
+        elif before is not None and before.replica is replica and before.config_index != after.config_index:
+            self._new_list(group, before, after)
+
+    def _got_state(self, node: int, group: int, copy: _Copy, replica: Replica) -> None:
+        position = (replica.log.last_term, replica.last_index)
+        if position < copy.position:
+            self._violate(SURVIVE, f"node {node} had group {group} up to {copy.position}, and now up to {position}")
+        if replica.compaction.snapshot is None and node not in self._first[group]:
+            self._violate(SURVIVE, f"node {node} has started group {group} from a genesis that does not name it")
+        self._announce("learner has state", group, [node])
+
+    def _new_list(self, group: int, before: _Phase, after: _Phase) -> None:
+        if after.config_index < before.config_index:
+            self._world.count("state: list of voters truncated")
+        if after.config_index > self._groups[group].committed.index:
+            self._groups[group].appended.add(after.voters)
+        if after.replica.leading:
+            self._announce("voter added", group, {*after.voters} - {*before.voters})
+            self._announce("voter removed", group, {*before.voters} - {*after.voters})
+
+    # Elections.
+
+    def asks_for_votes(self, replica: Replica) -> None:
+        if replica.me not in replica.voters:
+            text = f"node {replica.me} campaigns in group {replica.group}, whose voters it knows as {replica.voters}"
+            self._violate("only voters campaign", text)
+
+    def votes(self, replica: Replica) -> None:
+        if not replica.has_state:
+            self._violate(STATELESS, f"node {replica.me} has voted in term {replica.term} of group {replica.group}")
+
+    def became_leader(self, replica: Replica) -> None:
+        group, term, log = self._groups[replica.group], replica.term, replica.log
+        where = f"group {replica.group}, term {term}"
+        self.asks_for_votes(replica)
+        # A paused node may still win an earlier term, in which it can commit nothing.
+        if term > max(group.leaders, default=0) and not _has(replica, *group.last, log.last_index):
+            self._violate(SURVIVE, f"{where}: node {replica.me} leads without entry {group.last[0]}")
+        if (other := group.leaders.setdefault(term, replica.me)) != replica.me:
+            self._violate("one leader in a term", f"{where}: nodes {other} and {replica.me}")
+
+    # Entries.
+
+    def committed(self, replica: Replica, machine: BaseMachine, index: int, term: int) -> None:
+        """Check an entry that ``replica`` is the first to have applied."""
+        group = self._groups[replica.group]
+        group.last, group.level = (index, term), machine.level
+        holders = {
+            node
+            for node, copies in self._copies.items()
+            if (phase := copies[replica.group].phase)
+            and _has(phase.replica, index, term, phase.replica.durability.index)
+        }
+        lists = (group.committed.voters, replica.voters, *group.appended)
+        if not any(2 * len(holders.intersection(voters)) > len(voters) for voters in lists):
+            text = f"group {replica.group}, entry {index}: only {sorted(holders)} of {lists[0]} have synced it"
+            self._violate(SURVIVE, text)
+        command = replica.log.entry(index)[0]
+        if command.startswith(CONFIG):
+            self._voters_committed(replica.group, VoterList.decode(command[1:]))
+        if isinstance(machine, MetaMachine) and machine.layout.version != self.layout.version:
+            self._recorded(machine.layout)
+
+    def _voters_committed(self, number: int, after: VoterList) -> None:
+        group = self._groups[number]
+        before, group.committed = group.committed, after
+        group.history[after.index] = after.voters
+        group.appended.discard(before.voters)
+        text = f"group {number}: {after} follows {before}"
+        differing = {*before.voters} ^ {*after.voters}
+        if len(differing) > 1 or after.version < before.version:
+            self._violate("voters change one at a time", text)
+        if group.level < HARDENED:
+            self._violate("an older level stays readable", f"{text} at level {group.level}")
+        for node in differing.intersection(after.voters):
+            phase = self._copies[node][number].phase
+            if phase is None or not phase.has_state:
+                self._violate(NEEDED, f"{text}, but node {node} has no state")
+            if len(before.voters) == 1:
+                self._world.count("state: sole voter got a partner")
+        if differing and number == META_GROUP:
+            self._world.count("state: voters of the meta group changed")
+        self._announce("voters committed", number, differing)
+
+    def _recorded(self, layout: Layout) -> None:
+        earlier, self.layout = self.layout, layout
+        for before, after in zip(earlier.groups, layout.groups, strict=True):
+            group = after.group
+            if after.index < before.index or self._groups[group].history.get(after.index) != after.voters:
+                self._violate("only committed voters are recorded", f"{after} follows {before}")
+            for node in self.voters(group):
+                if not after.includes(node):
+                    self._violate(NEEDED, f"{after} omits the voter {node}")
+            self._announce("voters recorded", group, {*before.voters} ^ {*after.voters})
+            self._announce("withdrawal begun", group, after.withdrawing.keys() - before.withdrawing.keys())
+            if not all(map(after.includes, before.withdrawing)):
+                self._world.count("state: newcomer withdrawn")
+
+    # At the end.
+
+    def unsettled(self, nodes: list[NodeMachine]) -> str | None:
+        """Return how the cluster differs from what is wanted, or None if it has settled."""
+        count = len(self.layout.nodes)
+        for each in self.layout.groups:
+            group, voters = each.group, self.voters(each.group)
+            size = self.layout.replicas if group != META_GROUP else min(count - (count + 1) % 2, 5)
+            if len(voters) != size or each.voters != voters or each.newcomers or each.withdrawing:
+                return f"group {group} has the voters {voters} instead of {size}, and is recorded as {each}"
+            for machine in nodes:
+                node, phase = machine.number, self._copies[machine.number][group].phase
+                if node in voters and (phase is None or phase.voters != voters or not phase.replica.may_vote):
+                    return f"node {node} is not ready to vote in group {group}"
+                files = [name for name in machine.disk.names() if name.startswith(f"snapshot-{group}-")]
+                if node not in voters and (phase is not None or files):
+                    return f"node {node} still has {files or 'a replica'} of group {group}"
+        return None
+
+
+def _has(replica: Replica, index: int, term: int, last: int) -> bool:
+    """Return whether the replica has an entry in its snapshot, or in its log up to ``last``."""
+    log = replica.log
+    return index < log.first_index or (index <= last and log.term_at(index) == term)

@@ -1,0 +1,91 @@
+"""Maps each seed to its plan, and draws the plans in which an operator changes the cluster during the faults."""
+
+from __future__ import annotations
+
+import itertools
+import random
+from dataclasses import replace
+
+from holdfast.protocol.layout import REPLICA_COUNTS
+from holdfast.protocol.levels import NEWEST
+from tests.simulation.plan import Ambush, Change, Plan, draw_fault, draw_plan
+
+CHANGES_FROM = 36_000
+"""The first seed in which the cluster changes. From there on, it changes in every even seed."""
+LOAD = 0.3
+"""The fraction of the usual calls that such a run makes. Its time goes into the changes instead."""
+CHANGES_S = (1.0, 7.0)
+"""The range of times at which changes begin."""
+NODES = (3, 3, 3, 4, 5, 5)
+OLDER_SHARE = 0.4
+"""The fraction of clusters that keep the level that was drawn. An older one changes only after its upgrade."""
+
+MOMENTS = (
+    "replica created",
+    "snapshot on its way",
+    "learner has state",
+    "voter added",
+    "voter removed",
+    "voters committed",
+    "voters recorded",
+    "withdrawal begun",
+    "replica deleted",
+)
+"""The steps of a change that ``membership.Membership`` announces, and that an ambush can wait for."""
+VICTIMS = ("controller", "leader", "leader", "subject", "subject", "all")
+"""The nodes that an ambush can hit. The subject is the node that gains or loses the replica."""
+BLOWS = ("kill_node", "power_node", "power_in_write", "pause_node", "isolate_node")
+
+CHANGE_FAULTS = ("slow_sync", "lose_members")
+"""The kinds of faults that only runs with changes have."""
+
+
+def has_changes(seed: int) -> bool:
+    return seed >= CHANGES_FROM and seed % 2 == 0
+
+
+def seeds_from(first: int, count: int, *, only_changes: bool) -> list[int]:
+    """Return the first ``count`` seeds from ``first``, or the first ``count`` of those in which the cluster changes."""
+    seeds = itertools.count(first)
+    return list(itertools.islice(filter(has_changes, seeds) if only_changes else seeds, max(count, 0)))
+
+
+def make_plan(seed: int) -> Plan:
+    if not has_changes(seed):
+        return draw_plan(seed)
+    chance = random.Random(f"{seed}/changes")
+    plan = draw_plan(seed, chance.choice(NODES), LOAD)
+    sizes = [count for count in REPLICA_COUNTS if count <= plan.nodes]
+    replicas = chance.choice(sizes)
+    level = plan.level if chance.random() < OLDER_SHARE else NEWEST
+    # A corrupted disk may have the only replica of a group, which nothing could replace.
+    faults = [replace(fault, what="slow_sync") if fault.what == "rot" else fault for fault in plan.faults]
+    faults += [
+        replace(draw_fault(chance, CHANGES_S[1]), what=chance.choice(CHANGE_FAULTS)) for _ in range(chance.randrange(3))
+    ]
+    return replace(
+        plan,
+        faults=tuple(faults),
+        level=level,
+        upgrades=True,
+        meta_replicas=chance.choice((0, *range(1, plan.nodes + 1))),
+        replicas=replicas,
+        changes=_changes(chance, sizes, replicas),
+        ambushes=tuple(_ambush(chance) for _ in range(chance.randint(1, 4))),
+    )
+
+
+def _changes(chance: random.Random, sizes: list[int], replicas: int) -> tuple[Change, ...]:
+    """Draw changes that each differ from the one before. Some follow so soon that they undo an unfinished one."""
+    changes = []
+    at = CHANGES_S[0] + chance.random()
+    while at < CHANGES_S[1]:
+        replicas = chance.choice([count for count in sizes if count != replicas])
+        changes.append(Change(round(at, 3), "set_replicas", replicas))
+        at += chance.choice((0.1, 1.0, 4.0, 6.0)) * chance.random()
+    return tuple(changes)
+
+
+def _ambush(chance: random.Random) -> Ambush:
+    seconds = round(chance.choice((0.3, 2.0)) * chance.random(), 3)
+    return Ambush(chance.choice(MOMENTS), chance.choice(VICTIMS), chance.choice(BLOWS), chance.randrange(3), seconds)
