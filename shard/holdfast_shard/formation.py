@@ -23,6 +23,7 @@ from uhashring import HashRing
 
 from holdfast.protocol.frames import UNREADABLE
 from holdfast.protocol.keys import DIGEST_BYTES, SALT_BYTES, new_key
+from holdfast.protocol.layout import REPLICA_COUNTS, meta_replicas
 from holdfast.protocol.levels import NEWEST, OLDEST
 from holdfast.protocol.limits import SLOTS
 from holdfast.protocol.messages import GroupRecord, MetaRecord, NodeRecord, SlotTable
@@ -33,6 +34,7 @@ from holdfast.servers.formation import FormationError, FormationFile, check_unli
 from .machine import META_GROUP, Genesis
 from .machine.quota_shares import first_shares
 from .raft.disk import Disk, DiskError, DiskFull, RealDisk
+from .raft.snapshots import groups_with_snapshots
 
 FORMATION_VERSION = 4
 VERSION_OF_LEVEL_1 = 3
@@ -45,7 +47,8 @@ BEGUN_FILE = "begun"
 FRESH_FILE = "fresh"
 """A marker file in the data directory of a node whose disk was replaced. It is removed when the node's replicas have
 caught up."""
-META_REPLICAS_MAX = 5
+LAYOUT_PREFIX = "layout-"
+"""The start of the name of a marker file. The rest is the highest version of the layout that the node has acted on."""
 GROUPS_MAX = 4096
 BUILT_IN_PLAN = "unlimited"
 VIRTUAL_NODES = 160
@@ -146,7 +149,7 @@ def new_formation(addresses: Sequence[str], groups: int, replicas: int, now_ms: 
     Raises :class:`FormationError` if the number of groups or replicas is invalid or an address is repeated.
     """
     nodes = len(addresses)
-    if replicas not in (1, 3, 5):
+    if replicas not in REPLICA_COUNTS:
         raise FormationError(f"replicas must be 1, 3 or 5, got {replicas}; an even number adds cost but no safety")
     if replicas > nodes:
         raise FormationError(f"{replicas} replicas need at least {replicas} nodes, got {nodes}")
@@ -157,8 +160,7 @@ def new_formation(addresses: Sequence[str], groups: int, replicas: int, now_ms: 
     records = tuple(
         NodeRecord(number, address, secrets.token_hex(16)) for number, address in enumerate(addresses, start=1)
     )
-    meta_replicas = min(nodes - (nodes + 1) % 2, META_REPLICAS_MAX)
-    members = [GroupRecord(META_GROUP, tuple(range(1, meta_replicas + 1)))]
+    members = [GroupRecord(META_GROUP, tuple(range(1, meta_replicas(nodes) + 1)))]
     for group in range(1, groups + 1):
         first = (group - 1) % nodes
         members.append(GroupRecord(group, tuple(sorted((first + at) % nodes + 1 for at in range(replicas)))))
@@ -314,9 +316,9 @@ def require_journal(disk: Disk, formation: Formation, node: int, *, has_journal:
             f"{disk.place} replaces a lost disk, but its file {FRESH_FILE!r} is missing and it may not have "
             "caught up: replace this node again (docs/operations/recovery.md), do not start it"
         )
-    if formation.restored_from and not disk.exists(FRESH_FILE):
-        present = {name.rpartition("-")[0] for name in disk.names() if name.endswith(".snap")}
-        missing = [group for group in formation.members_of(node) if f"snapshot-{group}" not in present]
+    # Once the layout has changed, a replica may have been deleted. The journal then shows which snapshots must exist.
+    if formation.restored_from and not disk.exists(FRESH_FILE) and not layout_version(disk):
+        missing = sorted(formation.members_of(node).keys() - groups_with_snapshots(disk))
         if missing:
             raise FormationError(
                 f"{disk.place} has no snapshot of group {missing[0]}: copy all the files that 'holdfast restore' wrote "
@@ -336,6 +338,21 @@ def note_caught_up(disk: Disk) -> None:
     with suppress(FileNotFoundError):
         disk.remove(FRESH_FILE)
     disk.sync_directory()
+
+
+def layout_version(disk: Disk) -> int:
+    """Return the highest version of the layout that the node has acted on, or 0 if it knows only the genesis."""
+    endings = (name.removeprefix(LAYOUT_PREFIX) for name in disk.names() if name.startswith(LAYOUT_PREFIX))
+    return max((int(ending) for ending in endings if ending.isdecimal()), default=0)
+
+
+def note_layout_version(disk: Disk, version: int) -> None:
+    """Record durably that the node acts on this version of the layout."""
+    if before := layout_version(disk):
+        disk.rename(f"{LAYOUT_PREFIX}{before}", f"{LAYOUT_PREFIX}{version}")
+        disk.sync_directory()
+    else:
+        disk.write_atomic(f"{LAYOUT_PREFIX}{version}", b"")
 
 
 def replace_node(node: int, survivors: Sequence[Path], target: Path) -> str:

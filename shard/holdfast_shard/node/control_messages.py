@@ -8,16 +8,9 @@ import msgspec
 
 from holdfast.protocol.frames import decoder
 
+from ..raft.voters import VoterList
+
 Reason = Literal["balance", "slow", "membership"]
-
-
-class VoterList(msgspec.Struct, frozen=True):
-    """The contents and the log index of a CONFIG entry. The genesis has index 0 and version 0."""
-
-    voters: tuple[int, ...]
-    index: int
-    version: int
-    """The version of the layout on which the entry was planned."""
 
 
 class ReplicaReport(msgspec.Struct, frozen=True):

@@ -6,57 +6,105 @@ Every step may be repeated or arrive late, and every node keeps the history, so 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+import logging
+from collections.abc import Callable, Collection, Mapping
 from functools import partial
 from typing import Final
 
-from holdfast.protocol.frames import encode
+from msgspec.structs import replace
+
+from holdfast.protocol.frames import Kind, Options, encode
+from holdfast.protocol.layout import ControllerView, Layout
 from holdfast.protocol.levels import HARDENED
 from holdfast.protocol.messages import Msg, Welcome
 from holdfast.protocol.stream import Connection
 
-from .control_messages import NodeReport, decode_node_report
+from ..machine import MetaMachine
+from ..machine.layout import Arrangement
+from .control_messages import NodeReport, Steps, decode_node_report
 from .executor import StepExecutor
+from .membership import MembershipPlan
 from .planning import choose_steps
+from .requests import internal_request
 
 ROUND_S: Final = 1.0
+"""The time between two regular rounds."""
+QUICK_S: Final = 0.02
+"""The time from progress in a membership change to an extra round. It doubles with each round without progress."""
 RESPONSE_S: Final = 0.5
 """The longest time for which a round waits for reports."""
 REPORT_KEPT_S: Final = 2.5
 """The age up to which a report is used. A slow node may respond to every survey too late for its round."""
 
+log = logging.getLogger("holdfast.node")
+
 
 class Controller:
-    """Runs one round per second while it is active. It uses the connections of the quota balancer."""
+    """Runs one round per second while it is active, and extra rounds while the voters of a group are changing.
 
-    def __init__(self, node: int, local: StepExecutor, now: Callable[[], float]) -> None:
+    It uses the connections of the quota balancer. ``propose`` writes a group request to the meta group.
+    """
+
+    def __init__(
+        self, node: int, local: StepExecutor, now: Callable[[], float], *, propose: Callable[[bytes], None]
+    ) -> None:
         self._node = node
         self._local = local
         self._now = now
+        self._propose = propose
         self._loop = asyncio.get_running_loop()
+        self._meta: MetaMachine | None = None
+        self._layout: Layout | None = None
+        """The layout at the last call of :meth:`follow`."""
         self._timer: asyncio.TimerHandle | None = None
         self._links: dict[int, Connection] = {}
         self._reports: dict[int, tuple[float, NodeReport]] = {}
         """The last report of each node, with the time of its arrival."""
         self._round = 0
-        self._began = 0.0
+        self._is_regular = True
+        """Whether the open round is a regular one. Only those move leaders for balance."""
+        self._regular_at = 0.0
+        """The time of the next regular round."""
+        self._quick_s = QUICK_S
         self._awaited: set[int] = set()
         """The nodes that have not responded in the open round. The set is empty between rounds."""
-        self.waiting: tuple[str, ...] = ()
-        """The changes that the controller could not make in its last round."""
+        self._late: set[int] = set()
+        """The nodes that have missed a round and not responded in time since. Extra rounds do not wait for them."""
+        self._balance = Steps()
+        """The leadership transfers of the last regular round."""
+        self.view: ControllerView | None = None
+        """The state of the cluster in the last round, or None if this node has not finished one as the controller."""
 
     @property
     def is_active(self) -> bool:
-        return self._timer is not None
+        return self._meta is not None
 
-    def set_active(self, *, active: bool) -> None:
-        """Start or stop, because this node has gained or lost the leadership of the meta group."""
-        if active and self._timer is None:
-            self._after(RESPONSE_S, self._survey)  # The connections open meanwhile.
-        elif not active and self._timer is not None:
+    @property
+    def waiting(self) -> tuple[str, ...]:
+        """The changes that the controller could not make, because a node is down, slow or not ready to lead."""
+        blocked = [each.detail for each in self.view.waiting if each.reason != "catching_up"] if self.view else []
+        return *blocked, *self._balance.waiting
+
+    def follow(self, meta: MetaMachine | None) -> None:
+        """Take note of the meta group's state after a turn. ``meta`` is None unless this node leads that group."""
+        previous, self._meta = self._layout, meta
+        self._layout = None if meta is None else meta.layout
+        if meta is None:
+            self._stop()
+        elif previous is None:
+            self._regular_at = self._now() + RESPONSE_S  # The connections open meanwhile.
+            self._schedule(ROUND_S)
+        elif previous is not meta.layout:
+            _log_changes(previous, meta.layout)
+            self._quick_s = QUICK_S
+            if self.view is not None and not self._awaited:
+                self._schedule(0.0)
+
+    def _stop(self) -> None:
+        if self._timer is not None:
             self._timer.cancel()
-            self._timer, self.waiting = None, ()
-            for memory in (self._links, self._reports, self._awaited):
+            self._timer, self.view, self._balance = None, None, Steps()
+            for memory in (self._links, self._reports, self._awaited, self._late):
                 memory.clear()
 
     def linked(self, node: int, connection: Connection, welcome: Welcome) -> None:
@@ -71,11 +119,22 @@ class Controller:
             self._timer.cancel()
         self._timer = self._loop.call_later(delay_s, call)
 
-    def _survey(self) -> None:
+    def _schedule(self, extra_in_s: float) -> None:
+        """Start an extra round after this time, unless a regular one is due first."""
+        regular_in_s = max(self._regular_at - self._now(), 0.0)
+        self._after(min(regular_in_s, extra_in_s), partial(self._survey, is_regular=regular_in_s <= extra_in_s))
+
+    def _survey(self, *, is_regular: bool) -> None:
+        now = self._now()
         self._round = self._round % 0xFFFFFFFF + 1
-        self._began = self._now()
-        self._reports[self._node] = self._began, self._local.report()
-        self._awaited = set(self._links)
+        self._is_regular = is_regular
+        if is_regular:
+            self._regular_at = now + ROUND_S
+        for node in [node for node, connection in self._links.items() if connection.closed]:
+            del self._links[node]
+            self._reports.pop(node, None)
+        self._reports[self._node] = now, self._local.report()
+        self._awaited = set(self._links) if is_regular else self._links.keys() - self._late
         self._send(Msg.SURVEY, b"")
         self._after(RESPONSE_S if self._awaited else 0.0, self._decide)
 
@@ -85,20 +144,65 @@ class Controller:
         self._reports[node] = self._now(), decode_node_report(body)
         if request == self._round and node in self._awaited:
             self._awaited.remove(node)
+            self._late.discard(node)
             if not self._awaited:
                 self._decide()
 
     def _decide(self) -> None:
-        now = self._now()
-        late, self._awaited = self._awaited, set()
-        self._after(max(self._began + ROUND_S - now, ROUND_S - RESPONSE_S), self._survey)
+        meta, now = self._meta, self._now()
+        assert meta is not None
+        self._late |= self._awaited
+        self._awaited = set()
         reports = {node: report for node, (at, report) in self._reports.items() if now - at < REPORT_KEPT_S}
-        steps = choose_steps(reports, self._local.history(), late)
-        self.waiting = steps.waiting
+        plan = MembershipPlan(meta.layout, reports, self._balance.slow)
+        if meta.level >= HARDENED:
+            plan.choose()
+        steps = self._choose_transfers(reports, plan.changing)
+        steps = replace(
+            steps,
+            transfers=(*plan.transfers, *steps.transfers),
+            learners=plan.learners,
+            configures=tuple(plan.configures),
+        )
+        self._conclude(meta, reports, plan)
+        if plan.records:
+            arrangement = Arrangement(meta.layout.version, tuple(plan.records))
+            self._propose(internal_request(Kind.ARRANGE, [Options(change=encode(arrangement))]))
         self._send(Msg.STEPS, encode(steps))
         self._local.execute(steps)
+
+    def _choose_transfers(self, reports: Mapping[int, NodeReport], changing: Collection[int]) -> Steps:
+        if not self._is_regular:
+            return replace(self._balance, transfers=(), history=self._local.history())
+        self._regular_at = max(self._regular_at, self._now() + ROUND_S - RESPONSE_S)
+        self._balance = choose_steps(reports, self._local.history(), self._late, changing)
+        return self._balance
+
+    def _conclude(self, meta: MetaMachine, up: Collection[int], plan: MembershipPlan) -> None:
+        """Publish the result of the round, and schedule the next one."""
+        waiting = tuple(plan.waiting)
+        if self.view is None or waiting != self.view.waiting:
+            self._quick_s = QUICK_S
+        slow = tuple(sorted(self._balance.slow))
+        self.view = ControllerView(
+            meta.layout, meta.version, meta.level, tuple(sorted(up)), slow, plan.leaders, waiting, settled=not waiting
+        )
+        self._schedule(self._quick_s if waiting else 2 * ROUND_S)
+        self._quick_s = min(2 * self._quick_s, 2 * ROUND_S)
 
     def _send(self, kind: Msg, body: bytes) -> None:
         for connection in self._links.values():
             if not connection.paused:
                 connection.send(kind, 0, self._round, body)
+
+
+def _log_changes(before: Layout, after: Layout) -> None:
+    earlier = {each.group: each for each in before.groups}
+    for group in after.groups:
+        old = earlier.get(group.group, group)
+        for node in sorted(group.newcomers.keys() - old.newcomers.keys()):
+            log.info("wanting a replica", extra={"group": group.group, "peer": node})
+        for node in sorted(group.withdrawing.keys() - old.withdrawing.keys()):
+            log.info("withdrawing a replica", extra={"group": group.group, "peer": node})
+        if group.index != old.index:
+            log.info("recorded the voters", extra={"group": group.group, "voters": list(group.voters)})

@@ -15,13 +15,11 @@ from typing import Final
 from holdfast.protocol.stream import turn_end
 from holdfast.servers.telemetry.histogram import Durations, recent_durations
 
-from ..formation import (
-    Formation,
-)
+from ..formation import Formation
 from ..machine import META_GROUP, LockMachine, Machine, MetaMachine
-from ..raft import MultiRaftHost, ReplicaConfig, SnapshotJob
+from ..raft import MultiRaftHost, Replica, ReplicaConfig, SnapshotJob
 from ..raft.journal import Journal
-from ..raft.snapshots import SnapshotStore
+from ..raft.snapshots import SnapshotStore, groups_with_snapshots
 from .environment import NodeEnvironment
 from .service import GroupService
 
@@ -92,48 +90,100 @@ class EngineLoop:
         """The most recent delays, in seconds, between the timer's due time and its callback."""
         self.timer_calls = 0
         """The number of delays that have been added to ``recent_lateness``."""
-        members, geneses = formation.members_of(node), formation.geneses()
-        self.machines: dict[int, Machine] = {
-            group: MetaMachine(formation.meta(), formation.first_level, surroundings.replay_as_python)
-            if group == META_GROUP
-            else LockMachine(geneses[group])
-            for group in members
-        }
+        self._formation = formation
+        self._surroundings = surroundings
+        self._stamp = stamp
+        self._geneses = formation.geneses()
         self.journal, recovered = Journal.open(disk, segment_bytes=config.segment_bytes)
+        groups = sorted({*formation.members_of(node), *recovered, *groups_with_snapshots(disk)})
+        self.machines: dict[int, Machine] = {group: self._new_machine(group) for group in groups}
         self.host = MultiRaftHost(
             node=node,
-            members=members,
+            members={record.group: record.members for record in formation.groups},
             machines=self.machines,
             journal=self.journal,
             recovered=recovered,
-            snapshots={group: SnapshotStore(disk, group) for group in members},
+            snapshots={group: SnapshotStore(disk, group) for group in groups},
             rng=surroundings.rng,
             config=config,
             now=self._now(),
             stopwatch=surroundings.stopwatch,
             fresh=fresh,
         )
-        self._levels = {group: machine.level for group, machine in self.machines.items()}
+        self._levels: dict[int, int] = {}
         """The last known level of each group. A new level is reported as a change of that group."""
         self.active: list[GroupService] = []
         """The services that have work or output. A turn visits only these."""
-        self.services = {
-            group: GroupService(
-                group, self.host.replicas[group], self.machines[group], self.host.propose, stamp, self.active
-            )
-            for group in members
-        }
+        self.services: dict[int, GroupService] = {}
         self._alarms: list[tuple[float, int]] = []
         """A heap of (time, group) pairs, at which the services that are not active must be visited."""
-        self._alarm_of = dict.fromkeys(members, inf)
+        self._alarm_of: dict[int, float] = {}
         """The time of each group's valid alarm. It is never after the service's turn is due, but often before."""
         self.has_usage_news = False
         """Whether a group that this node leads has quota usage to report urgently. The node resets this."""
         self.is_fresh = fresh
         """Whether this node replaces a lost disk and has not caught up yet. The node resets this."""
-        self._meta = self.host.replicas.get(META_GROUP)
+        self._meta: Replica | None = None
         self._meta_index = -1
         """The meta group's applied index at the end of the last turn."""
+        for group in groups:
+            self._serve(group)
+        self._remove_empty()
+
+    # Replicas. Add and remove them only between turns. Disk errors propagate to the caller.
+
+    def with_state(self) -> dict[int, Replica]:
+        """Return the replicas, except those that still wait for their first snapshot."""
+        return {group: replica for group, replica in self.host.replicas.items() if replica.has_state}
+
+    def add_replica(self, group: int) -> GroupService:
+        """Create a replica that waits for a snapshot from the group's leader, and return its service."""
+        machine = self.machines[group] = self._new_machine(group)
+        self.host.add_replica(group, machine, SnapshotStore(self._surroundings.disk, group), self._now())
+        self.wake()
+        return self._serve(group)
+
+    def remove_replica(self, group: int) -> GroupService:
+        """Delete a replica and return its service, whose last replies the caller must send."""
+        service = self._remove(group)
+        # A replica is cyclic garbage, which is never freed once it has been frozen (``settle_collector``). Free the
+        # rows, but only after the caller has read its last metrics from them.
+        self._loop.call_soon(service.machine.restore, self._new_machine(group).export())
+        self.wake()
+        return service
+
+    def _remove_empty(self) -> None:
+        """Remove the replicas that have no state. They would accept a snapshot, although no layout may want them."""
+        for group in sorted(self.services.keys() - self.with_state().keys()):
+            self._remove(group)
+
+    def _new_machine(self, group: int) -> Machine:
+        if group == META_GROUP:
+            formation = self._formation
+            return MetaMachine(formation.meta(), formation.first_level, self._surroundings.replay_as_python)
+        return LockMachine(self._geneses[group])
+
+    def _serve(self, group: int) -> GroupService:
+        replica, machine = self.host.replicas[group], self.machines[group]
+        service = GroupService(group, replica, machine, self.host.propose, self._stamp, self.active)
+        self.services[group], self._levels[group], self._alarm_of[group] = service, machine.level, inf
+        if group == META_GROUP:
+            self._meta, self._meta_index = replica, -1
+        return service
+
+    def _remove(self, group: int) -> GroupService:
+        service = self.services.pop(group)
+        self.host.remove_replica(group, self._now())
+        service.close()
+        if service.is_active:
+            self.active.remove(service)
+        del self.machines[group], self._levels[group]
+        self._alarm_of[group] = inf
+        if group == META_GROUP:
+            self._meta = None
+        return service
+
+    # Input.
 
     def receive(self, peer: int, _group: int, _request: int, body: bytes) -> None:
         """Pass a peer's message to the Raft engine."""
@@ -141,8 +191,7 @@ class EngineLoop:
             if self.host.receive(peer, body, self._now()):
                 self.wake()
         except Exception as error:  # noqa: BLE001 - the engine has halted
-            self.stop()
-            self._on_fatal(error)
+            self._fail(error)
 
     def wake(self) -> None:
         """Schedule a turn for the end of this event loop iteration, so that it handles all input of the iteration."""
@@ -159,8 +208,7 @@ class EngineLoop:
             for service in self.services.values():
                 service.tick(now)
         except Exception as error:  # noqa: BLE001 - a disk failure is fatal for the node
-            self.stop()
-            self._on_fatal(error)
+            self._fail(error)
         self.wake()
 
     def transfer(self, group: int, target: int) -> None:
@@ -172,9 +220,34 @@ class EngineLoop:
             self.services[group].tick(now)
             self.host.transfer(group, target, now)
         except Exception as error:  # noqa: BLE001 - a disk failure is fatal for the node
-            self.stop()
-            self._on_fatal(error)
+            self._fail(error)
         self.wake()
+
+    def set_learners(self, group: int, nodes: tuple[int, ...]) -> None:
+        """Make a group that this node leads replicate to ``nodes`` as well."""
+        if self._stopped or self.host.halted:
+            return
+        try:
+            self.host.set_learners(group, nodes, self._now())
+        except Exception as error:  # noqa: BLE001 - a disk failure is fatal for the node
+            self._fail(error)
+        self.wake()
+
+    def configure(self, group: int, present_index: int, voters: tuple[int, ...], version: int) -> str:
+        """Change the voters of a group that this node leads. Return an empty string, or the reason for refusing."""
+        self.wake()
+        if not self._stopped and not self.host.halted:
+            try:
+                return self.host.configure(group, present_index, voters, version, self._now())
+            except Exception as error:  # noqa: BLE001 - a disk failure is fatal for the node
+                self._fail(error)
+        return "the node has stopped"
+
+    def _fail(self, error: BaseException) -> None:
+        self.stop()
+        self._on_fatal(error)
+
+    # Turns.
 
     def _turn(self) -> None:
         self._scheduled = False
@@ -183,8 +256,7 @@ class EngineLoop:
         try:
             self._work()
         except BaseException as error:  # noqa: BLE001 - any error leaves the node in an unknown state
-            self.stop()
-            self._on_fatal(error)
+            self._fail(error)
 
     def _work(self) -> None:
         host, journal = self.host, self.journal
@@ -333,8 +405,7 @@ class EngineLoop:
         try:
             done = job.step(SNAPSHOT_STEP_S)
         except Exception as error:  # noqa: BLE001 - a disk failure is fatal for the node
-            self.stop()
-            self._on_fatal(error)
+            self._fail(error)
             return
         if not done:
             self._loop.call_later(SNAPSHOT_PAUSE_S, self._write_snapshot, job)

@@ -12,12 +12,14 @@ from statistics import median_low
 from typing import Final, get_args
 
 from holdfast.protocol.frames import encode
+from holdfast.protocol.levels import HARDENED
 from holdfast.protocol.messages import Msg
 from holdfast.protocol.stream import Connection
 
 from ..raft import Replica
-from .control_messages import History, NodeReport, Reason, ReplicaReport, Steps, Transfer, decode_steps
+from .control_messages import Configure, History, NodeReport, Reason, ReplicaReport, Steps, Transfer, decode_steps
 from .engine_loop import EngineLoop
+from .keeper import ReplicaKeeper
 
 WINDOW_S: Final = 3.0
 """The time that a reported median covers."""
@@ -60,9 +62,12 @@ class RecentMedian:
 class StepExecutor:
     """Serves the controller, which may run on this node or on another."""
 
-    def __init__(self, node: int, engine: EngineLoop, now: Callable[[], float], *, keeps_leaders: bool) -> None:
+    def __init__(
+        self, node: int, engine: EngineLoop, keeper: ReplicaKeeper, now: Callable[[], float], *, keeps_leaders: bool
+    ) -> None:
         self._node = node
         self._engine = engine
+        self._keeper = keeper
         self._now = now
         self.keeps_leaders = keeps_leaders
         self._syncs = RecentMedian(engine.recent_syncs)
@@ -99,6 +104,7 @@ class StepExecutor:
             self._syncs.read(sum(engine.syncs.counts), now),
             self._lateness.read(engine.timer_calls, now),
             self.keeps_leaders,
+            self._keeper.version,
         )
 
     def history(self) -> History:
@@ -114,6 +120,10 @@ class StepExecutor:
         if slow and self._node not in self._history.slow_s:
             log.warning("this node is slow", extra={"why": slow})
         self._slow, self._history, self._heard_at = slow, steps.history, self._now()
+        for group, nodes in steps.learners.items():
+            self._set_learners(group, nodes)
+        for step in steps.configures:
+            self._configure(step)
         for transfer in steps.transfers:
             if self.is_current(transfer):
                 extra = {"group": transfer.group, "target": transfer.target, "reason": transfer.reason}
@@ -121,10 +131,34 @@ class StepExecutor:
                 self.transfers[transfer.reason] += 1
                 self._engine.transfer(transfer.group, transfer.target)
 
+    def _set_learners(self, group: int, nodes: tuple[int, ...]) -> None:
+        replica = self._changeable(group)
+        if replica is not None:
+            before = set(replica.learners)
+            self._engine.set_learners(group, nodes)
+            for node in sorted(replica.learners.keys() - before):
+                log.info("adding a learner", extra={"group": group, "learner": node})
+
+    def _configure(self, step: Configure) -> None:
+        """Append a CONFIG entry if that is possible now. Otherwise the controller sees no change and asks again."""
+        if self._changeable(step.group) is not None:
+            extra = {"group": step.group, "voters": list(step.voters), "layout": step.version}
+            if why := self._engine.configure(step.group, step.present_index, step.voters, step.version):
+                log.debug("cannot change the voters now", extra={**extra, "why": why})
+            else:
+                log.info("changing the voters", extra=extra)
+
+    def _changeable(self, group: int) -> Replica | None:
+        """Return the group's replica if it leads, and the group is at a level at which its members may change."""
+        replica = self._engine.host.replicas.get(group)
+        if replica is None or not replica.ready or self._engine.machines[group].level < HARDENED:
+            return None
+        return replica
+
     def is_current(self, transfer: Transfer) -> bool:
         """Return whether the transfer is this node's, and the situation for which it was chosen still exists."""
         replica = self._engine.host.replicas.get(transfer.group)
-        if replica is None or transfer.source != self._node or self.keeps_leaders:
+        if replica is None or transfer.source != self._node or (self.keeps_leaders and transfer.reason != "membership"):
             return False
         return replica.proposes and replica.term == transfer.term and transfer.target in _streaming(replica)
 
@@ -135,12 +169,17 @@ def _report_of(replica: Replica) -> ReplicaReport:
         replica.term,
         replica.commit_index,
         replica.applied_index,
-        replica.may_vote,
+        replica.may_vote and replica.is_voter,
         replica.ready,
         _streaming(replica),
+        replica.config_index,
+        replica.committed_config if replica.has_state else None,
+        dict(replica.learners),
     )
 
 
 def _streaming(replica: Replica) -> tuple[int, ...]:
     replication = replica.replication
-    return tuple(peer for peer in replication.progress if replica.reachable(peer) and replication.sent(peer))
+    return tuple(
+        peer for peer in replica.peers if replica.leading and replica.reachable(peer) and replication.sent(peer)
+    )

@@ -16,7 +16,7 @@ log = logging.getLogger("holdfast.node")
 
 
 class LeadershipLog:
-    def __init__(self, node: int, groups: Iterable[int]) -> None:
+    def __init__(self, node: int, groups: Iterable[int] = ()) -> None:
         self._node = node
         self._loop = asyncio.get_running_loop()
         self._waiting: dict[int, asyncio.TimerHandle] = {}
@@ -31,6 +31,7 @@ class LeadershipLog:
             self._wait(group)
 
     def changed(self, before: GroupRole | None, now: GroupRole) -> None:
+        self.changes.setdefault(now.group, 0)
         led = before is not None and before.node == self._node
         if now.node == self._node and not led:
             log.info("elected as leader", extra={"group": now.group, "term": now.term})
@@ -47,6 +48,14 @@ class LeadershipLog:
         if now.group in self._reported:
             self._reported.remove(now.group)
             log.info("the group has a leader again", extra={"group": now.group, "leader": now.node})
+
+    def remove(self, group: int) -> None:
+        """Forget a group whose replica was deleted."""
+        if group in self._waiting:
+            self._waiting.pop(group).cancel()
+        self._reported.discard(group)
+        self._led_terms.pop(group, None)
+        self.changes.pop(group, None)
 
     def _wait(self, group: int) -> None:
         if group not in self._waiting and group not in self._reported:

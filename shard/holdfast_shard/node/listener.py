@@ -330,6 +330,15 @@ class Listener:
             if len(routes) > ROUTES_KEPT:
                 self._drop_forgotten(group)
 
+    def add_group(self, group: int) -> None:
+        """Prepare for the requests to a new replica."""
+        self._routes[group], self._former[group] = OrderedDict(), {}
+
+    def remove_group(self, service: GroupService) -> None:
+        """Send the last replies of a deleted replica, and forget its routes."""
+        self._send_results(service)
+        del self._routes[service.group], self._former[service.group]
+
     def _remove_routes(self, group: int, caller: Caller) -> None:
         """Remove the routes through a closed connection. Clients with a previous router fall back to that one."""
         routes, former = self._routes[group], self._former[group]

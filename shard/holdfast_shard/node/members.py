@@ -1,7 +1,8 @@
-"""Keeps the addresses of all nodes outside the log, in ``members.json``, and reports this node's own address.
+"""Keeps the layout and all addresses outside the log, in ``members.json``, and reports this node's own address.
 
-The log cannot be the only source, because nodes must find each other before they can elect a leader and apply it. The
-file is only a cache: a node that cannot read or write it keeps running, and learns the addresses from its peers.
+The log cannot be the only source, because nodes must find each other before they can elect a leader and apply it, and
+not every node has a replica of the meta group. The file is only a cache: a node that cannot read or write it keeps
+running, and learns its contents from its peers.
 """
 
 from __future__ import annotations
@@ -18,6 +19,7 @@ import msgspec
 from msgspec.structs import replace
 
 from holdfast.protocol.frames import UNREADABLE, encode
+from holdfast.protocol.layout import Layout, genesis_layout
 from holdfast.servers.address_book import VERSION_MAX, AddressBook, Addresses, Reported
 
 from ..formation import Formation, open_directory
@@ -61,7 +63,7 @@ class Members:
     """A node's address book and its file.
 
     ``on_moved`` receives the number of a node whose address has changed. ``publish`` sends a MEMBERS body to peers and
-    routers. Neither is called before :meth:`start`.
+    routers. ``on_layout`` receives each newer layout. None of them is called before :meth:`start`.
     """
 
     def __init__(
@@ -72,12 +74,15 @@ class Members:
         *,
         on_moved: Callable[[int], None],
         publish: Callable[[bytes], None],
+        on_layout: Callable[[Layout], None] = lambda layout: None,
     ) -> None:
         self._cluster = formation.cluster
         self._node = node
         self._disk = disk
         self._on_moved = on_moved
         self._publish = publish
+        self._on_layout = on_layout
+        self._genesis = genesis_layout(formation.nodes, formation.groups)
         self._is_running = False
         self._has_failed = False
         self._timer: asyncio.TimerHandle | None = None
@@ -87,6 +92,16 @@ class Members:
         self.book = AddressBook(self._changed)
         self.book.follow({record.node: record.address for record in formation.nodes}, 0)
         self.book.merge(self._load())
+        self._passed_version = self.layout.version
+
+    @property
+    def layout(self) -> Layout:
+        """The newest layout that this node knows."""
+        return self.book.layout or self._genesis
+
+    def follow(self, addresses: dict[int, str], version: int, layout: Layout) -> None:
+        """Adopt what is newer in this version of the meta group's record."""
+        self.book.merge(Addresses({}, addresses, version, layout))
 
     def start(self, address: str, wall_ms: int) -> None:
         """Report ``address`` as this node's address.
@@ -128,6 +143,9 @@ class Members:
         self._timer = None
         self._publish(self.encoded())
         self._store()
+        if self.layout.version > self._passed_version:
+            self._passed_version = self.layout.version
+            self._on_layout(self.layout)
 
     def _load(self) -> Addresses:
         try:
@@ -145,7 +163,7 @@ class Members:
                 why = "its checksum is wrong"
             else:
                 return file.addresses
-        log.warning("ignored members.json; the addresses will come from other nodes", extra={"why": why})
+        log.warning("ignored members.json; its contents will come from other nodes", extra={"why": why})
         return Addresses()
 
     def _store(self) -> None:

@@ -37,6 +37,8 @@ class Watched(Protocol):
     services: dict[int, GroupService]
     syncs: Durations
 
+    def with_state(self) -> dict[int, Replica]: ...
+
 
 class NodeMetrics:
     """The metric instruments of a node. ``tls`` provides the certificates whose expiry is reported."""
@@ -55,54 +57,59 @@ class NodeMetrics:
         self._engine = engine
         self._leadership = leadership
         self._clocks = clocks
+        self._shown: dict[int, Replica] = {}
+        self._commits: dict[int, Durations] = {}
+        self._leader_changes: dict[int, int] = {}
         self._counts: dict[int, dict[str, int]] = {}
         self._checkpoints: dict[int, dict[int, tuple[int, bytes]]] = {}
         self._clock_ahead_s = 0.0
-        self._tenants = TenantMetrics(engine.services, self._led_term, tenant_ids)
+        self.tenants = TenantMetrics(engine.services, self._led_term, tenant_ids)
         self.instruments = Instruments("holdfast.node", POINTS_MAX, lambda: [tls], look=self._look)
         self._create()
         self._create_for_controller(controller, executor)
-        self._tenants.create(self.instruments)
+        self.tenants.create(self.instruments)
 
     def _led_term(self, group: int) -> int | None:
         replica = self._engine.host.replicas[group]
         return replica.term if replica.engine.leading else None
 
     def _look(self) -> None:
-        """Copy the metric values that change with each log entry. This runs on the event loop, and another thread reads
-        the copies."""
-        self._counts = {group: machine.counts() for group, machine in self._engine.machines.items()}
+        """Copy the metric values that change with each log entry, and the set of replicas. This runs on the event loop,
+        and another thread reads the copies."""
+        self._shown = self._engine.with_state()
+        self._commits = {group: self._engine.services[group].commits for group in self._shown}
+        self._leader_changes = {group: self._leadership.changes.get(group, 0) for group in self._shown}
+        machines = {group: self._engine.machines[group] for group in self._shown}
+        self._counts = {group: machine.counts() for group, machine in machines.items()}
         self._checkpoints = {
             group: {1: (machine.digest_index, machine.digest), **machine.checkpoints}
-            for group, machine in self._engine.machines.items()
+            for group, machine in machines.items()
         }
         self._clock_ahead_s = self._clocks.ahead_s()
-        self._tenants.collect()
+        self.tenants.collect()
 
     def _create(self) -> None:
         counter, gauge, histogram = self.instruments.counter, self.instruments.gauge, self.instruments.histogram
         engine, replicas = self._engine, self._replicas
-        commits = {group: service.commits for group, service in engine.services.items()}
-        applies = {group: replica.applier.runs for group, replica in engine.host.replicas.items()}
         histogram("sync_seconds", lambda: [({}, engine.syncs)], "Time taken to write and sync the journal")
         histogram(
             "group.commit_seconds",
-            lambda: _by_group(commits),
+            lambda: _by_group(self._commits),
             "Time from proposing an entry on this node until a majority had it on disk",
         )
         histogram(
             "group.apply_seconds",
-            lambda: _by_group(applies),
+            lambda: _by_group({group: replica.applier.runs for group, replica in self._shown.items()}),
             "Time taken to apply a batch of one or more entries",
         )
         gauge("group.leading", replicas(lambda one: one.engine.leading), "Whether this node leads the group")
         gauge("group.ready", replicas(lambda one: one.ready), "Whether this node leads the group and serves requests")
         counter(
             "group.leader_changes",
-            lambda: (Observation(count, {"group": group}) for group, count in self._leadership.changes.items()),
+            lambda: (Observation(count, {"group": group}) for group, count in self._leader_changes.items()),
             "Leader changes that this node has seen in the group",
         )
-        gauge("group.members", replicas(lambda one: len(one.peers) + 1), "Number of replicas in the group")
+        gauge("group.members", replicas(lambda one: len(one.voters)), "Number of voting replicas in the group")
         gauge(
             "group.members_away",
             replicas(lambda one: sum(not one.reachable(peer) for peer in one.peers)),
@@ -160,8 +167,7 @@ class NodeMetrics:
         )
 
     def _replicas(self, value: Callable[[Replica], int]) -> Observe:
-        replicas = self._engine.host.replicas
-        return lambda: (Observation(int(value(one)), {"group": group}) for group, one in replicas.items())
+        return lambda: (Observation(int(value(one)), {"group": group}) for group, one in self._shown.items())
 
     def _at_checkpoints(self, value: Callable[[int, bytes], int]) -> Observe:
         return lambda: (

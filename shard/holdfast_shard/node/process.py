@@ -1,4 +1,4 @@
-"""A shard node: starts its listener, peer connections and engine loop, reports its status, and shuts it down."""
+"""A shard node: connects its listener, peers and engine loop to each other, starts them and shuts them down."""
 
 from __future__ import annotations
 
@@ -9,16 +9,13 @@ import os
 import signal
 from typing import TYPE_CHECKING
 
-from holdfast._util.extensions import is_extension
 from holdfast.protocol.addresses import split_address
 from holdfast.protocol.errors import Code
 from holdfast.protocol.frames import encode
-from holdfast.protocol.levels import HARDENED, KNOWN, NEWEST, OLDEST, stamp_of
-from holdfast.protocol.messages import GroupRole, Msg, NodeRecord, Refusal
+from holdfast.protocol.levels import HARDENED, NEWEST, OLDEST, stamp_of
+from holdfast.protocol.messages import Msg, Refusal
 from holdfast.protocol.messages import Role as CallerRole
 from holdfast.protocol.tls import Certificates, watch_certificates
-from holdfast.servers.expiry import certificate_status
-from holdfast.servers.telemetry.histogram import percentiles_ms
 
 from ..formation import (
     FRESH_FILE,
@@ -29,26 +26,33 @@ from ..formation import (
     require_journal,
     requiring,
 )
-from ..machine import META_GROUP, LockMachine, MetaMachine
+from ..machine import META_GROUP
 from ..machine.quota_shares import Report
-from ..raft import ReplicaConfig, Role
+from ..raft import ReplicaConfig
 from ..raft.disk import DiskError
 from .backups import SnapshotServer
 from .controller import Controller
 from .engine_loop import MARK_AFTER_S, SNAPSHOT_PAUSE_S, SNAPSHOT_STEP_S, TIMER_MIN_S, TURN_S, TURNS_MAX, EngineLoop
 from .environment import Clocks, NodeEnvironment
 from .executor import StepExecutor
-from .leadership import LeadershipLog
+from .keeper import ReplicaKeeper
 from .listener import Listener
 from .members import Members
-from .meta_group import AuditFile, MetaWatch, announce
+from .meta_duties import MetaDuties
+from .meta_group import announce
 from .peers import Peers
-from .quotas import QuotaBalancer, UsageReporter
-from .service import Told
+from .quotas import UsageReporter
+from .requests import GroupRequest
+from .roles import Roles
+from .service import GroupService, Told
+from .status import is_compiled, status_of
 
 if TYPE_CHECKING:
+    from holdfast.protocol.layout import Layout
     from holdfast.protocol.stream import Connection
     from holdfast.servers.telemetry.metrics import Instruments
+
+    from .metrics import NodeMetrics
 
 __all__ = [
     "MARK_AFTER_S", "SNAPSHOT_PAUSE_S", "SNAPSHOT_STEP_S", "TIMER_MIN_S", "TURN_S", "TURNS_MAX",
@@ -91,7 +95,7 @@ class Node:
     ) -> None:
         self._loop = asyncio.get_running_loop()
         self._now = surroundings.monotonic
-        self._tls = tls
+        self.tls = tls
         disk = self._disk = surroundings.disk
         self.formation, self.record = load_directory(disk)
         self.listening = listen or self.record.address
@@ -105,19 +109,25 @@ class Node:
         require_journal(disk, self.formation, number, has_journal=has_journal)
         self._failure: BaseException | None = None
         self._stopping = asyncio.Event()
-        self._reported_diverged: set[int] = set()
-        self._roles: dict[int, GroupRole] = {}
-        self._leadership = LeadershipLog(number, self.formation.members_of(number))
+        self._meta: MetaDuties | None = None
+        self._metrics: NodeMetrics | None = None
         self._meta_changed = asyncio.Event()
-        self._clocks = Clocks(surroundings.wall, surroundings.monotonic)
-        self.members = Members(self.formation, number, disk, on_moved=self._peer_moved, publish=self._publish_members)
+        self.clocks = Clocks(surroundings.wall, surroundings.monotonic)
+        self.members = Members(
+            self.formation,
+            number,
+            disk,
+            on_moved=self._peer_moved,
+            publish=self._publish_members,
+            on_layout=self._follow_layout,
+        )
         self.peers = Peers(
             self.formation,
             number,
             tls=tls,
             members=self.members,
             requires=lambda: self.formation.requires,
-            clocks=self._clocks,
+            clocks=self.clocks,
             on_connected=self._peer_connected,
             on_disconnected=self._peer_disconnected,
         )
@@ -140,11 +150,15 @@ class Node:
                 "removed an incomplete record from the end of the journal",
                 extra={"torn": str(self.engine.journal.torn)},
             )
+        self.keeper = ReplicaKeeper(
+            number, disk, self.engine, on_added=self._replica_added, on_removed=self._replica_removed
+        )
+        self.roles = Roles(number, self.engine, self._publish_roles)
         self._reporter = UsageReporter(
             self.engine.machines, self.engine.host.replicas, send=self._send_report, now=self._now
         )
-        self.executor = StepExecutor(number, self.engine, self._now, keeps_leaders=keep_leaders)
-        self.controller = Controller(number, self.executor, self._now)
+        self.executor = StepExecutor(number, self.engine, self.keeper, self._now, keeps_leaders=keep_leaders)
+        self.controller = Controller(number, self.executor, self._now, propose=self._propose_to_meta)
         self._snapshots = SnapshotServer(number, self.engine)
         self.listener = Listener(
             self.formation,
@@ -152,64 +166,35 @@ class Node:
             self.engine.services,
             clock=self._now,
             tls=tls,
-            members=lambda: {record.node for record in self._node_records()},
+            members=lambda: {record.node for record in self.formation.nodes},
             on_input=self.engine.wake,
             addresses=self.members.encoded,
             on_peer=self.peers.accepted,
             on_peer_closed=self.peers.closed,
             status=self.status,
-            roles=lambda: list(self._roles.values()),
-            greeting=lambda: [] if self._watch is None else self._watch.greeting(),
+            roles=self.roles.current,
+            greeting=lambda: [] if self._meta is None else self._meta.watch.greeting(),
             on_balancer=self._meta_leader_connected,
             requires=lambda: self.formation.requires,
-            clocks=self._clocks,
+            clocks=self.clocks,
             on_level=self._on_level,
             on_backup=self._snapshots.respond,
         )
-        meta = self.engine.machines.get(META_GROUP)
-        self._meta = meta if isinstance(meta, MetaMachine) else None
-        self._meta_index = 0
-        """The last index of the meta group that `_follow_meta` has processed."""
-        self._watch = self._meta_watch()
-        self._balancer = self._meta_balancer()
-
-    def _meta_watch(self) -> MetaWatch | None:
-        if self._meta is None:
-            return None
-        listener = self.listener
-        return MetaWatch(
-            self._meta,
-            self.engine.host.replicas[META_GROUP],
-            AuditFile(self._disk),
-            broadcast=listener.broadcast,
-            routers=lambda: listener.routers,
-        )
-
-    def _meta_balancer(self) -> QuotaBalancer | None:
-        if self._meta is None:
-            return None
-        return QuotaBalancer(
-            self.formation,
-            self.record.node,
-            self._meta,
-            self.engine.host.replicas[META_GROUP],
-            self.engine.services,
-            tls=self._tls,
-            address_of=self._address_of,
-            on_input=self.engine.wake,
-            on_leading=self._reporter.begin,
-            on_link=self.controller.linked,
-            now=self._now,
-        )
+        self._start_meta_duties()
+        self.keeper.follow(self.members.layout)
 
     def _meta_leader_connected(self, connection: Connection) -> None:
         self.executor.serve(connection)
         self._reporter.begin()
 
+    def _propose_to_meta(self, group_request: bytes) -> None:
+        self.engine.services[META_GROUP].write(GroupRequest(None, 0, group_request))
+        self.engine.wake()
+
     def _send_report(self, report: Report) -> bool:
         heard = self.listener.broadcast(Msg.USE, encode(report), CallerRole.BALANCER)
-        if self._balancer is not None and self._balancer.leads:
-            self._balancer.report(report)
+        if self._meta is not None and self._meta.balancer.leads:
+            self._meta.balancer.report(report)
             heard = True
         return heard
 
@@ -220,8 +205,7 @@ class Node:
         self.listening = f"{address[0]}:{address[1]}"
         if port == 0 and not self._advertised:
             self.address = f"{host}:{address[1]}"
-        self._follow_addresses()
-        self.members.start(self.address, self._clocks.wall_ms)
+        self.members.start(self.address, self.clocks.wall_ms)
         self.peers.start()
         self.engine.wake()
         return address
@@ -231,15 +215,16 @@ class Node:
         # Imported lazily, so that a node without metrics saves the import time and the memory.
         from .metrics import NodeMetrics  # noqa: PLC0415
 
-        return NodeMetrics(
+        self._metrics = NodeMetrics(
             self.engine,
-            self._leadership,
-            self._clocks,
-            self._tls,
-            lambda: self.listener.tenant_ids,
+            self.roles.leadership,
+            self.clocks,
+            self.tls,
+            lambda: self.listener.tenant_ids if self._meta is None else self._meta.machine.tenancy.ids(),
             controller=self.controller,
             executor=self.executor,
-        ).instruments
+        )
+        return self._metrics.instruments
 
     def heed_signals(self) -> None:
         """Make SIGTERM and SIGINT stop :meth:`serve`. Call this before reporting that the process is ready."""
@@ -266,19 +251,19 @@ class Node:
             self.formation,
             self.record.node,
             self.address,
-            known=lambda: None if self._meta is None else self._logged_addresses()[self.record.node],
+            known=lambda: None if self._meta is None else self._meta.addresses.get(self.record.node),
             changed=self._meta_changed,
             members=self._meta_members,
-            tls=self._tls,
+            tls=self.tls,
         )
 
     async def _watch_certificates(self) -> None:
-        if self._tls is None:
+        if self.tls is None:
             return
         now = asyncio.Event()
         self._loop.add_signal_handler(signal.SIGHUP, now.set)
         await watch_certificates(
-            [self._tls],
+            [self.tls],
             now=now,
             on_loaded=lambda: log.info("certificates were read again"),
             on_trouble=lambda why: log.error("certificates cannot be used", extra={"why": why}),
@@ -296,13 +281,10 @@ class Node:
             await asyncio.sleep(HANDOVER_LOOK_S)
 
     async def close(self) -> None:
-        self._leadership.close()
-        if self._watch is not None:
-            self._watch.close()
+        self.roles.leadership.close()
         self._reporter.close()
-        if self._balancer is not None:
-            self._balancer.close()
-        self.controller.set_active(active=False)
+        if self._meta is not None:
+            self._meta.close()
         self.members.close()
         await self.peers.close()
         await self.listener.close()
@@ -312,7 +294,7 @@ class Node:
     # Levels.
 
     def _stamp(self) -> int:
-        unix_s = self._clocks.unix_s()
+        unix_s = self.clocks.unix_s()
         stamp = stamp_of(unix_s)
         if not stamp:
             log.error("clocks of most nodes are wrong; fencing tokens not advanced", extra={"unix_s": unix_s})
@@ -363,9 +345,11 @@ class Node:
     def _progress(self, changed: set[int]) -> None:
         self.listener.answer(self.engine.active)
         if changed:
-            self._report_changes(changed)
-        if self._meta is not None and (self._meta.applied_index != self._meta_index or META_GROUP in changed):
-            self._follow_meta(self._meta)
+            self.roles.changed(changed)
+            if META_GROUP in changed:
+                self._start_meta_duties()
+        if self._meta is not None and self._meta.after_turn(has_changed=META_GROUP in changed):
+            self._meta_changed.set()
         if self.engine.is_fresh and all(replica.may_vote for replica in self.engine.host.replicas.values()):
             self.engine.is_fresh = False
             note_caught_up(self._disk)
@@ -373,39 +357,9 @@ class Node:
         if self.engine.has_usage_news:
             self.engine.has_usage_news = self._reporter.after_turn()
 
-    def _report_changes(self, changed: set[int]) -> None:
-        """Log the role changes in these groups, and send the new roles to routers and to the quota balancer."""
-        news = False
-        for group in sorted(changed):
-            replica = self.engine.host.replicas[group]
-            level = self.engine.machines[group].level
-            role = GroupRole(group, replica.term, replica.leader or 0, replica.ready, level)
-            if role != self._roles.get(group):
-                self._leadership.changed(self._roles.get(group), role)
-                self._roles[group] = role
-                news = True
-            if replica.replication.diverged:
-                self._report_diverged(group, replica.replication.diverged)
-        if news:
-            roles = encode(list(self._roles.values()))
-            self.listener.broadcast(Msg.ROLES, roles)
-            self.listener.broadcast(Msg.ROLES, roles, CallerRole.BALANCER)
-
-    def _follow_meta(self, meta: MetaMachine) -> None:
-        """Update the routers, the quota balancer and the controller after a change in the meta group."""
-        self._meta_index = meta.applied_index
-        if self._watch is not None and self._watch.after_turn():
-            self._meta_changed.set()
-            self._follow_addresses()
-        if self._balancer is not None:
-            self._balancer.after_turn()
-            self.controller.set_active(active=self._balancer.leads)
-
-    def _report_diverged(self, group: int, diverged: set[int]) -> None:
-        for member in diverged - self._reported_diverged:
-            self._reported_diverged.add(member)
-            text = "a member has lost what it acknowledged: stop it and replace its disk (holdfast node replace)"
-            log.critical(text, extra={"group": group, "member": member})
+    def _publish_roles(self, body: bytes) -> None:
+        self.listener.broadcast(Msg.ROLES, body)
+        self.listener.broadcast(Msg.ROLES, body, CallerRole.BALANCER)
 
     def _fatal(self, error: BaseException) -> None:
         if self._failure is None:
@@ -414,17 +368,53 @@ class Node:
             self.engine.stop()
             self._stopping.set()
 
+    # Replicas that come and go.
+
+    def _follow_layout(self, layout: Layout) -> None:
+        if self._failure is not None:
+            return
+        try:
+            self.keeper.follow(layout)
+        except Exception as error:  # noqa: BLE001 - a disk failure is fatal for the node
+            self._fatal(error)
+
+    def _replica_added(self, service: GroupService) -> None:
+        self.listener.add_group(service.group)
+        self._reporter.add_group(service.group, service.machine, self.engine.host.replicas[service.group])
+        if self._metrics is not None:
+            self._metrics.tenants.add_group(service)
+
+    def _replica_removed(self, service: GroupService) -> None:
+        self.listener.remove_group(service)
+        self.roles.remove(service.group)
+        self._reporter.remove_group(service.group)
+        if self._metrics is not None:
+            self._metrics.tenants.remove_group(service.group)
+        if service.group == META_GROUP and self._meta is not None:
+            self._meta.close()
+            self._meta = None
+            self._meta_changed.set()
+
+    def _start_meta_duties(self) -> None:
+        replica = self.engine.host.replicas.get(META_GROUP)
+        if self._meta is not None or replica is None or not replica.has_state:
+            return
+        self._meta = MetaDuties(
+            self.formation,
+            self.record.node,
+            self.engine,
+            disk=self._disk,
+            tls=self.tls,
+            members=self.members,
+            listener=self.listener,
+            controller=self.controller,
+            on_leading=self._reporter.begin,
+            now=self._now,
+        )
+        for kind, body in self._meta.watch.greeting():
+            self.listener.broadcast(kind, body)
+
     # Addresses and status.
-
-    def _address_of(self, peer: int) -> str:
-        return self.members.book.address_of(peer)
-
-    def _logged_addresses(self) -> dict[int, str]:
-        return {record.node: record.address for record in self._node_records()}
-
-    def _follow_addresses(self) -> None:
-        if self._meta is not None:
-            self.members.book.follow(self._logged_addresses(), self._meta.version)
 
     def _peer_moved(self, peer: int) -> None:
         self.peers.redial(peer)
@@ -433,79 +423,14 @@ class Node:
         self.peers.publish(body)
         self.listener.broadcast(Msg.MEMBERS, body, level=HARDENED)
 
-    def _node_records(self) -> tuple[NodeRecord, ...]:
-        return self.formation.nodes if self._meta is None else self._meta.nodes
-
     def _meta_members(self) -> dict[int, str]:
-        members = next(record.members for record in self.formation.groups if record.group == META_GROUP)
-        return {m: self.listening if m == self.record.node else self._address_of(m) for m in members}
+        meta, address_of = self.members.layout.groups[META_GROUP], self.members.book.address_of
+        members = (*meta.voters, *meta.newcomers)
+        return {m: self.listening if m == self.record.node else address_of(m) for m in members}
 
     def status(self, tenants: list[int]) -> dict[str, object]:
-        """Return the node's status, including the usage of each of ``tenants`` in its groups.
-
-        Health data is included only if ``tenants`` is empty, because routers poll the usage often and do not need it.
-        """
-        table = {}
-        for group, replica in self.engine.host.replicas.items():
-            machine = self.engine.machines[group]
-            table[group] = {
-                "group": group,
-                "role": "leader" if replica.role is Role.LEADER else replica.role.value,
-                "leader": replica.leader or 0,
-                "term": replica.term,
-                "epoch": machine.term,
-                "ready": replica.ready,
-                "commit": replica.commit_index,
-                "applied": replica.applied_index,
-                "last": replica.last_index,
-                "digest": machine.digest.hex(),
-                "digest_index": machine.digest_index,
-                "level": machine.level,
-                **machine.counts(),
-                **({} if tenants else self._group_health(group)),
-            }
-            if tenants and isinstance(machine, LockMachine):
-                table[group]["usage"] = {tenant: machine.usage_of(tenant) for tenant in tenants}
-                table[group]["handovers"] = self.engine.services[group].handovers.counts(tenants)
-                table[group]["handover_s"] = self.engine.services[group].handovers.sums_s(tenants)
-                table[group]["failures"] = {tenant: machine.failure_counts(tenant) for tenant in tenants}
-        return {
-            "node": self.record.node,
-            "address": self.address,
-            "pid": os.getpid(),
-            "up": True,
-            "compiled": is_extension("holdfast_shard.machine.lock_table"),
-            "cluster": self.formation.cluster,
-            "levels": KNOWN,
-            "older": self.listener.older_than(NEWEST),
-            "dropped": self.engine.host.dropped,
-            "received": sum(each.received for each in self.listener.connections | self.peers.connections),
-            "syncs": self.engine.journal.syncs,
-            "groups": list(table.values()),
-            **({} if tenants else self._health()),
-        }
-
-    def _health(self) -> dict[str, object]:
-        return {
-            "sync_ms": percentiles_ms(self.engine.recent_syncs),
-            "loop_late_ms": percentiles_ms(self.engine.recent_lateness),
-            "clock_ahead_s": round(self._clocks.ahead_s(), 3),
-            "slow": self.executor.slow,
-            "controls": self.controller.is_active,
-            "waiting": self.controller.waiting,
-            **certificate_status([self._tls]),
-        }
-
-    def _group_health(self, group: int) -> dict[str, object]:
-        replica, machine = self.engine.host.replicas[group], self.engine.machines[group]
-        return {
-            "commit_ms": percentiles_ms(self.engine.services[group].recent_commits) if replica.ready else None,
-            "apply_ms": percentiles_ms(replica.applier.recent_runs),
-            "leader_changes": self._leadership.changes[group],
-            "checkpoints": [(index, digest.hex()) for index, digest in machine.checkpoints.values()],
-            "members_away": [peer for peer in replica.peers if not replica.reachable(peer)],
-            "members_diverged": sorted(replica.replication.diverged),
-        }
+        """Return the response to a STATUS request for the usage of ``tenants``, or for the health if there are none."""
+        return status_of(self, tenants)
 
 
 def listening_line(node: Node) -> dict[str, object]:
@@ -515,6 +440,6 @@ def listening_line(node: Node) -> dict[str, object]:
         "node": node.record.node,
         "address": node.listening,
         "advertised": node.address,
-        "compiled": is_extension("holdfast_shard.machine.lock_table"),
+        "compiled": is_compiled(),
         "pid": os.getpid(),
     }

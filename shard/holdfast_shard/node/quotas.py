@@ -15,7 +15,7 @@ from collections.abc import Callable, Iterable, Mapping
 import msgspec
 
 from holdfast.protocol.errors import WrongCluster
-from holdfast.protocol.frames import Kind, OperationBatch, Options, QuotaShare, Stamped, encode
+from holdfast.protocol.frames import Kind, Options, QuotaShare, encode
 from holdfast.protocol.levels import COORDINATING, KNOWN
 from holdfast.protocol.limits import PROTOCOL_VERSION
 from holdfast.protocol.messages import GroupRequestBody, Hello, Msg, Role, Welcome, decode_refusal, decode_roles
@@ -26,7 +26,8 @@ from holdfast.servers.links import Dialer
 from ..formation import Formation
 from ..machine import META_GROUP, LockMachine, Machine, MetaMachine
 from ..machine.quota_shares import NOTHING, Amounts, Report, Usage, decode_report, is_nearly_used
-from .requests import GroupRequest
+from ..raft import Replica as RaftReplica
+from .requests import GroupRequest, internal_request
 from .service import GroupService, Replica
 
 GATHER_S = 0.005
@@ -47,7 +48,7 @@ class QuotaBalancer:
         formation: Formation,
         node: int,
         machine: MetaMachine,
-        replica: Replica,
+        replica: RaftReplica,
         services: Mapping[int, GroupService],
         *,
         tls: Certificates | None,
@@ -203,13 +204,12 @@ class QuotaBalancer:
             self._wake(RETRY_S)
 
     def _send_tenant_ids(self) -> None:
-        """Send the tenant IDs to the nodes outside the meta group, which need them as metric labels."""
+        """Send the tenant IDs to the nodes that do not vote in the meta group, which need them as metric labels."""
         machine = self._machine
         if machine.level < COORDINATING:
             return
-        members = next(record.members for record in self._formation.groups if record.group == META_GROUP)
         for node, link in self._links.items():
-            if node not in members and self._ids_told.get(node) != machine.version:
+            if node not in self._replica.voters and self._ids_told.get(node) != machine.version:
                 self._ids_told[node] = machine.version
                 link.send(Msg.TENANT_IDS, 0, 0, encode(machine.tenancy.ids()))
 
@@ -264,7 +264,7 @@ class QuotaBalancer:
 
     def _send_to_leader(self, group: int, kind: Kind, options: Iterable[Options]) -> None:
         """Send operations to the group's leader. Ignore the response: the meta state machine will show the outcome."""
-        body = _group_request(kind, list(options))
+        body = internal_request(kind, list(options))
         if self._leads_here(group):
             self._services[group].write(GroupRequest(None, 0, body))
             self._on_input()
@@ -272,16 +272,6 @@ class QuotaBalancer:
             self._links[self._leaders[group][1]].send(
                 Msg.OPS, group, 1, encode(GroupRequestBody([], msgspec.Raw(body)))
             )
-
-
-def _group_request(kind: Kind, options: list[Options]) -> bytes:
-    """Build an internal group request with a single batch that contains one operation for each of ``options``."""
-    count = len(options)
-    nothing = [0] * count
-    batch = OperationBatch(
-        0, 0, bytes([kind]) * count, nothing, [""] * count, nothing, nothing, nothing, nothing, dict(enumerate(options))
-    )
-    return encode([Stamped(0, b"\xff\xff" * count, batch)])
 
 
 SCAN_S = 0.2
@@ -314,15 +304,20 @@ class UsageReporter:
         now: Callable[[], float],
     ) -> None:
         """Create a reporter. ``send`` must return whether a balancer was connected to receive the report."""
-        self._groups = {
-            group: _Group(group, machine, replicas[group])
-            for group, machine in machines.items()
-            if isinstance(machine, LockMachine)
-        }
+        self._groups: dict[int, _Group] = {}
+        for group, machine in machines.items():
+            self.add_group(group, machine, replicas[group])
         self._send = send
         self._now = now
         self._timer: asyncio.TimerHandle | None = None
         self._listened = False
+
+    def add_group(self, group: int, machine: Machine, replica: Replica) -> None:
+        if isinstance(machine, LockMachine):
+            self._groups[group] = _Group(group, machine, replica)
+
+    def remove_group(self, group: int) -> None:
+        self._groups.pop(group, None)
 
     def begin(self) -> None:
         """Report everything again, because a new balancer has connected."""

@@ -16,14 +16,17 @@ LOOK_S: Final = 0.05
 async def why_unready(replicas: Mapping[int, Replica]) -> str:
     """Return why the node is not ready, or an empty string if it is.
 
-    A node is ready if each of its replicas applies, within ``CATCH_UP_S``, what its leader had committed at the start.
+    A node is ready if each of its voting replicas applies, within ``CATCH_UP_S``, what its leader had committed at the
+    start. ``replicas`` may change meanwhile.
     """
-    goals = {group: _committed(replica) for group, replica in replicas.items()}
+    goals = {group: _committed(replica) for group, replica in replicas.items() if replica.me in replica.voters}
     if leaderless := [group for group, goal in goals.items() if goal is None]:
         return f"no leader is known in groups {leaderless}"
     behind: list[int] = []
     for _ in range(round(CATCH_UP_S / LOOK_S)):
-        behind = [group for group, goal in goals.items() if not _has_applied(replicas[group], goal or 0)]
+        behind = [
+            group for group, goal in goals.items() if group in replicas and not _has_applied(replicas[group], goal or 0)
+        ]
         if not behind:
             return ""
         await asyncio.sleep(LOOK_S)
@@ -35,7 +38,7 @@ def _committed(replica: Replica) -> int | None:
     if replica.ready:
         return replica.commit_index
     leader = replica.leader
-    if leader is None or leader not in replica.peers or not replica.reachable(leader):
+    if leader is None or leader == replica.me or not replica.reachable(leader):
         return None
     return replica.follower.leader_commit if replica.follower.leader_term == replica.term else None
 

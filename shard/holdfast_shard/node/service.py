@@ -457,9 +457,11 @@ class GroupService:
             index = next(iter(self._in_flight))
             if index > self._replica.applied_index:
                 return
-            proposed = self._in_flight.pop(index)
-            for group_request in (*proposed.group_requests, *proposed.reads):
-                self._reply(group_request, Refusal(Code.OUTCOME_UNKNOWN, f"group {self.group} changed its leader"))
+            self._abandon(self._in_flight.pop(index))
+
+    def _abandon(self, proposed: _ProposedEntry) -> None:
+        for group_request in (*proposed.group_requests, *proposed.reads):
+            self._reply(group_request, Refusal(Code.OUTCOME_UNKNOWN, f"group {self.group} changed its leader"))
 
     def _refuse_pending(self) -> None:
         for group_request in (*self._pending, *self._reads):
@@ -488,6 +490,17 @@ class GroupService:
         if group_request.caller is not None:
             self.replies.append(Reply(group_request.caller, group_request.request, None, refusal))
             self.activate()
+
+    def close(self) -> None:
+        """Reply to every open request and end all watches, because the replica is being deleted."""
+        for proposed in self._in_flight.values():
+            self._abandon(proposed)
+        self._in_flight.clear()
+        self._reads += self._readable
+        self._readable.clear()
+        self._refuse_pending()
+        if self.watches is not None:
+            self.watches.led_in(None)
 
     def drop_caller(self, caller: object) -> None:
         """Discard the queued requests and the watches of a caller that has disconnected."""

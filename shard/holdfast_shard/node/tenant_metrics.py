@@ -20,7 +20,7 @@ from holdfast.protocol.usage import FAILED_ACQUIRES, FAILURES, GROUP_REFUSALS, L
 from holdfast.servers.telemetry.histogram import Durations
 from holdfast.servers.telemetry.metrics import Instruments, Measured, Observed
 
-from ..machine import META_GROUP, LockMachine, MetaMachine
+from ..machine import LockMachine
 from .service import GroupService
 
 TENANTS_LABELLED_MAX: Final = 1000
@@ -79,6 +79,7 @@ class _Group:
         led_term: Callable[[], int | None],
         series: Callable[[int], _Series],
     ) -> None:
+        self.number = service.group
         self._handovers = service.handovers
         self._machine = machine
         self._led_term = led_term
@@ -132,26 +133,35 @@ class _Group:
 class TenantMetrics:
     """The per-tenant metrics of a node.
 
-    ``led_term(group)`` returns the term if this node leads the group, otherwise None. ``told_ids`` returns the tenant
-    IDs by tenant number, and is used if the node has no replica of the meta group.
+    ``led_term(group)`` returns the term if this node leads the group, otherwise None. ``tenant_ids`` returns the
+    tenant IDs by tenant number.
     """
 
     def __init__(
         self,
         services: Mapping[int, GroupService],
         led_term: Callable[[int], int | None],
-        told_ids: Callable[[], Mapping[int, str]],
+        tenant_ids: Callable[[], Mapping[int, str]],
     ) -> None:
-        self._meta = services[META_GROUP].machine if META_GROUP in services else None
-        self._told_ids = told_ids
+        self._led_term = led_term
+        self._tenant_ids = tenant_ids
         self._series: dict[int, _Series] = {}
         self._other: _Series | None = None
         self._shown: list[tuple[str, _Series]] = []
-        self._groups = deque(
-            _Group(service, service.machine, partial(led_term, group), self._series_of)
-            for group, service in services.items()
-            if isinstance(service.machine, LockMachine)
-        )
+        self._groups: deque[_Group] = deque()
+        for service in services.values():
+            self.add_group(service)
+
+    def add_group(self, service: GroupService) -> None:
+        if isinstance(service.machine, LockMachine):
+            led_term = partial(self._led_term, service.group)
+            self._groups.append(_Group(service, service.machine, led_term, self._series_of))
+
+    def remove_group(self, group: int) -> None:
+        """Count the last entries of a deleted replica, and forget it."""
+        for each in [each for each in self._groups if each.number == group]:
+            each.collect()
+            self._groups.remove(each)
 
     def _series_of(self, number: int) -> _Series:
         if number not in self._series:
@@ -173,7 +183,7 @@ class TenantMetrics:
 
     def _label(self) -> None:
         """Label the series with tenant IDs. Hide a new tenant until its ID is known, and remove deleted tenants."""
-        ids = self._meta.tenancy.ids() if isinstance(self._meta, MetaMachine) else self._told_ids()
+        ids = self._tenant_ids()
         newest = max(ids, default=0)
         self._series = {number: each for number, each in self._series.items() if number in ids or number > newest}
         shown = [(ids[number], each) for number, each in self._series.items() if number in ids]

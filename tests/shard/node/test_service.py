@@ -360,3 +360,13 @@ def test_reading_delegated_hold_recalls_it() -> None:
     answers = [decode_answer_list(reply.answers or b"")[0].statuses for reply in leader.service.replies]
     assert answers[-2:] == [bytes([Status.MOVED])] * 2
     assert [event.kind for event in leader.service.events] == [EventKind.RECALL]
+
+
+def test_deleting_the_replica_responds_to_every_open_request() -> None:
+    leader = Leader()
+    leader.service.write(GroupRequest("r", 1, REGISTER))
+    leader.service.turn(0.0)
+    leader.service.write(GroupRequest("r", 2, REGISTER))
+    leader.service.read(GroupRequest("r", 3, REGISTER))
+    leader.service.close()
+    assert leader.codes() == [Code.OUTCOME_UNKNOWN, Code.NOT_LEADER, Code.NOT_LEADER]

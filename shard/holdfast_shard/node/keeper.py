@@ -1,0 +1,65 @@
+"""Creates and deletes a node's replicas as the layout changes.
+
+Layouts arrive from any node, and may be old. An old layout may omit a replica that its group needs again, so the node
+must never act on a lower version than before, even if ``members.json`` is lost or has been put back. The highest
+version is therefore kept separately, in the name of an empty file, where no damaged sector can change it. The
+controller gives a replica a vote only after its node has reported a version that wants it.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable
+
+from holdfast.protocol.layout import Layout
+
+from ..formation import layout_version, note_layout_version
+from ..raft.disk import Disk
+from .engine_loop import EngineLoop
+from .service import GroupService
+
+log = logging.getLogger("holdfast.node")
+
+
+class ReplicaKeeper:
+    """``on_added`` and ``on_removed`` receive the service of each replica that has been created or deleted."""
+
+    def __init__(
+        self,
+        node: int,
+        disk: Disk,
+        engine: EngineLoop,
+        *,
+        on_added: Callable[[GroupService], None],
+        on_removed: Callable[[GroupService], None],
+    ) -> None:
+        self._node = node
+        self._disk = disk
+        self._engine = engine
+        self._on_added = on_added
+        self._on_removed = on_removed
+        self.version = layout_version(disk)
+        """The highest version of the layout that this node has acted on. It is durable."""
+        if self.version:
+            disk.sync_directory()  # The last process may have been killed before it synced the name.
+
+    def follow(self, layout: Layout) -> None:
+        """Create and delete replicas according to ``layout``, unless it is old. Disk errors propagate to the caller.
+
+        The genesis changes nothing, because a node falls back to it when it knows no layout.
+        """
+        if not layout.version or self.is_outdated(layout):
+            return
+        if layout.version > self.version:
+            note_layout_version(self._disk, layout.version)
+            self.version = layout.version
+        wanted, present = set(layout.groups_of(self._node)), set(self._engine.services)
+        for group in sorted(present - wanted):
+            self._on_removed(self._engine.remove_replica(group))
+            log.info("deleted a replica", extra={"group": group, "layout": layout.version})
+        for group in sorted(wanted - present):
+            self._on_added(self._engine.add_replica(group))
+            log.info("created a replica", extra={"group": group, "layout": layout.version})
+
+    def is_outdated(self, layout: Layout) -> bool:
+        return layout.version < self.version

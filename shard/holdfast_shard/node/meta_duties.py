@@ -1,0 +1,92 @@
+"""The work that a node does only while it has a replica of the meta group."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from holdfast.protocol.tls import Certificates
+
+from ..formation import Formation
+from ..machine import META_GROUP, MetaMachine
+from ..raft.disk import Disk
+from .controller import Controller
+from .engine_loop import EngineLoop
+from .listener import Listener
+from .members import Members
+from .meta_group import AuditFile, MetaWatch
+from .quotas import QuotaBalancer
+
+
+class MetaDuties:
+    """Passes on the meta group's state and, while this node leads the group, runs the balancer and the controller.
+
+    Create it only once the replica has state. Until then its machine holds the genesis, whose API keys may have been
+    revoked long ago. ``on_leading`` is called when the balancer becomes active and needs usage reports.
+    """
+
+    def __init__(
+        self,
+        formation: Formation,
+        node: int,
+        engine: EngineLoop,
+        *,
+        disk: Disk,
+        tls: Certificates | None,
+        members: Members,
+        listener: Listener,
+        controller: Controller,
+        on_leading: Callable[[], None],
+        now: Callable[[], float],
+    ) -> None:
+        machine, replica = engine.machines[META_GROUP], engine.host.replicas[META_GROUP]
+        assert isinstance(machine, MetaMachine)
+        self.machine = machine
+        self._members = members
+        self._controller = controller
+        self._index = 0
+        """The last index that :meth:`after_turn` has processed."""
+        self.watch = MetaWatch(
+            machine, replica, AuditFile(disk), broadcast=listener.broadcast, routers=lambda: listener.routers
+        )
+        self.balancer = QuotaBalancer(
+            formation,
+            node,
+            machine,
+            replica,
+            engine.services,
+            tls=tls,
+            address_of=members.book.address_of,
+            on_input=engine.wake,
+            on_leading=on_leading,
+            on_link=controller.linked,
+            now=now,
+        )
+        self._share()
+
+    @property
+    def addresses(self) -> dict[int, str]:
+        """The address of each node according to this replica."""
+        return {record.node: record.address for record in self.machine.nodes}
+
+    def after_turn(self, *, has_changed: bool) -> bool:
+        """Pass on what a turn has changed. ``has_changed`` says whether the replica's role or leader has changed.
+
+        Return whether the cluster record has changed.
+        """
+        if self.machine.applied_index == self._index and not has_changed:
+            return False
+        self._index = self.machine.applied_index
+        is_news = self.watch.after_turn()
+        if is_news:
+            self._share()
+        self.balancer.after_turn()
+        self._controller.follow(self.machine if self.balancer.leads else None)
+        return is_news
+
+    def _share(self) -> None:
+        self._members.follow(self.addresses, self.machine.version, self.machine.layout)
+
+    def close(self) -> None:
+        self.watch.close()
+        self.balancer.close()
+        self._controller.follow(None)
