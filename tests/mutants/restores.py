@@ -21,6 +21,7 @@ from .mutant import Apply, Mutant, Promise, Selection, patch
 _SIMULATED = Selection(("tests/simulation/test_restores.py",))
 _STATE = Selection(("tests/shard/backup/test_restore.py",))
 _guards, _marks_only, _split = Restore._guards, filtering._marks_only, restore._split
+_first_stamp = Restore._first_stamp
 
 
 def _without(field: str) -> Apply:
@@ -40,6 +41,11 @@ def _stamp_of_the_backup(self: Restore) -> int:
 
 def _stamp_of_the_clock(self: Restore) -> int:
     return stamp_of(self._now_ms / 1000) + restore.CLOCK_ALLOWANCE_S
+
+
+def _ignores_the_clocks_of_the_nodes(self: Restore) -> int:
+    self._backup.parts = {group: replace(part, ahead_ms=0) for group, part in self._backup.parts.items()}
+    return _first_stamp(self)
 
 
 def _floor_without_a_row(self: Marks, *_: object) -> Any:
@@ -72,6 +78,12 @@ MUTANTS = (
         "tokens depend on the clock alone",
         Promise.TOKENS_RISE,
         patch(Restore, "_first_stamp", _stamp_of_the_clock),
+        _STATE,
+    ),
+    _mutant(
+        "the recorded time of the old nodes is ignored",
+        Promise.TOKENS_RISE,
+        patch(Restore, "_first_stamp", _ignores_the_clocks_of_the_nodes),
         _STATE,
     ),
     _mutant("all clocks are taken to agree", Promise.TOKENS_RISE, patch(restore, "CLOCK_ALLOWANCE_S", 0), _SIMULATED),

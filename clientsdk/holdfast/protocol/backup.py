@@ -59,6 +59,8 @@ class OpenedSnapshot(Struct, frozen=True):
     handle: int
     taken_ms: int
     """The router's Unix time in milliseconds. The snapshot contains everything that was confirmed before it."""
+    nodes_ms: int
+    """The Unix time in milliseconds according to the median of the nodes' clocks."""
 
 
 class SnapshotPiece(Struct, frozen=True):
@@ -71,9 +73,10 @@ BackupResult = BackupStarted | OpenedSnapshot | SnapshotPiece
 
 
 class NodeResponse(Struct, frozen=True, omit_defaults=True):
-    """A node's response to a BACKUP message. Exactly one field is set."""
+    """A node's response to a BACKUP message. It has either a handle and a time, a piece, or a refusal."""
 
     handle: int = 0
+    nodes_ms: int = 0
     piece: SnapshotPiece | None = None
     refusal: Refusal | None = None
 

@@ -41,7 +41,8 @@ class Snapshots:
         node, taken_ms = self._groups.leaders.get(request.group), int(time.time() * 1000)
         if not node:
             raise Unavailable(f"group {request.group} has no leader")
-        return OpenedSnapshot(node, (await self._request(node, request)).handle, taken_ms)
+        response = await self._request(node, request)
+        return OpenedSnapshot(node, response.handle, taken_ms, response.nodes_ms)
 
     async def read(self, request: ReadSnapshot) -> SnapshotPiece:
         piece = (await self._request(request.node, request)).piece

@@ -9,6 +9,7 @@ from __future__ import annotations
 import contextlib
 import fcntl
 import os
+import time
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import NamedTuple, Self
@@ -21,7 +22,7 @@ from ..machine.text_rules import PythonUnknown
 from ..raft import LogDamaged
 from ..raft.disk import LOCK_FILE, AppendFile, DiskError, RealDisk
 from ..raft.journal import Journal, JournalDamaged
-from ..raft.log import NO_OP, Log
+from ..raft.log import REGULAR, Log
 from ..raft.segments import segment_number
 from ..raft.snapshots import Snapshot, SnapshotDamaged, SnapshotStore
 from .file import Backup, BackupUnusable, BackupWriter, Part
@@ -86,23 +87,27 @@ class _Directory:
                 raise BackupUnusable(f"{path} must be the data directory of a node, but it is not a directory")
             self._disk = closing.enter_context(contextlib.closing(_ReadOnlyDisk(path)))
             self._disk.lock()
-            self.formation, self._record = load_directory(self._disk)
+            self.formation, _ = load_directory(self._disk)
             journal = [path / name for name in self._disk.names() if segment_number(name) is not None]
-            self.written_ms = int(max(file.stat().st_mtime for file in journal or [path]) * 1000)
+            modified_ms = int(max(file.stat().st_mtime for file in journal or [path]) * 1000)
+            # Some archives reset the time of their files to 1970.
+            self.written_ms = max(modified_ms, min(tenant.created_ms for tenant in self.formation.tenants))
 
     def replicas(self, report: Callable[[str], None]) -> Iterator[tuple[int, Log, Snapshot | None]]:
         """Yield the group, log and snapshot of each replica that has state. Report and skip damaged replicas."""
         with self.reading():
             journal, recovered = Journal.open(self._disk)
-            for group in self.formation.members_of(self._record.node):
+            # Replicas move between nodes, so any group may be here.
+            for group in (record.group for record in self.formation.groups):
+                stored = recovered.pop(group, None)
                 try:
-                    snapshot = SnapshotStore(self._disk, group).latest()
+                    snapshot = SnapshotStore(self._disk, group).latest(stored.tombstone if stored else None)
                     anchor = None if snapshot is None else (snapshot.index, snapshot.term)
-                    log = Log(group, journal, recovered.pop(group, None), anchor)
+                    log = Log(group, journal, stored, anchor)
                 except (SnapshotDamaged, LogDamaged) as error:
                     report(f"group {group}: skipping the damaged replica in {self.path}: {error}")
                     continue
-                # A replacement that never caught up has only the genesis, which says nothing about the group.
+                # The log of a deleted replica, or of one that never caught up, is empty.
                 if log.last_index > 1:
                     yield group, log, snapshot
 
@@ -193,8 +198,18 @@ class Survivors:
                 self._report(f"group {group}: applying the log in {directory.path} up to entry {log.last_index}")
                 with directory.reading():
                     machine = self._replayed(directory.formation, group, log, snapshot)
-                writer.add(Part(group, directory.written_ms), machine.export())
+                writer.add(self._part(group, directory), machine.export())
                 del machine  # Only one group is in memory at a time.
+
+    def _part(self, group: int, directory: _Directory) -> Part:
+        """Describe a group that comes from a directory.
+
+        A file's modification time comes from the node's clock, unless a copy has reset it. If it is in the future, the
+        node's clock was at least that far ahead. An earlier backup has measured the difference exactly.
+        """
+        taken_ms = min(directory.written_ms, int(time.time() * 1000))
+        measured = [] if self._fill is None else [part.ahead_ms for part in self._fill.parts.values()]
+        return Part(group, taken_ms, max([directory.written_ms - taken_ms, *measured]))
 
     def _replayed(self, formation: Formation, group: int, log: Log, snapshot: Snapshot | None) -> Machine:
         machine: Machine
@@ -205,7 +220,7 @@ class Survivors:
         if snapshot is not None:
             machine.restore(snapshot.chunks())
         for command, index, term in log.entries(log.applied_index + 1):
-            machine.apply(index, term, None if command == NO_OP else command[1:])
+            machine.apply(index, term, command[1:] if command.startswith(REGULAR) else None)
         return machine
 
 

@@ -83,9 +83,14 @@ def _add_group(router: Router, group: int, writer: BackupWriter, report: Callabl
     deadline: float | None = None
     while True:
         try:
+            asked_ms = int(time.time() * 1000)
             opened = router.call(OpenSnapshot(group), OpenedSnapshot)
+            # The router may share the nodes' wrong time. With the earliest clock, a restore can only overestimate the
+            # age of the backup, which is safe.
+            taken_ms = min(asked_ms, opened.taken_ms)
+            part = Part(group, taken_ms, max(opened.nodes_ms - taken_ms, 0))
             file = _RemoteFile(router, opened)
-            writer.add(Part(group, opened.taken_ms), read_chunks(file, f"the snapshot of node {opened.node}"))
+            writer.add(part, read_chunks(file, f"the snapshot of node {opened.node}"))
         except (NotLeader, Unavailable, OutcomeUnknown, Overloaded, SnapshotDamaged) as error:
             if deadline is None:
                 report(f"group {group}: {error}; trying again for {RETRY_FOR_S:g} s")

@@ -52,6 +52,8 @@ class Part(msgspec.Struct, frozen=True):
     group: Annotated[int, msgspec.Meta(ge=0)]
     taken_ms: Annotated[int, msgspec.Meta(ge=0, lt=_YEAR_10000_MS)]
     """The Unix time in milliseconds at which the group had this state."""
+    ahead_ms: Annotated[int, msgspec.Meta(ge=0, lt=_YEAR_10000_MS)] = 0
+    """How far the nodes' clocks, from which fencing tokens are derived, were ahead of the clock of ``taken_ms``."""
 
 
 def _with_crc(fields: bytes) -> bytes:

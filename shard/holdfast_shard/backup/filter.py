@@ -14,7 +14,7 @@ from typing import Final
 import msgspec
 
 from holdfast.protocol.frames import QuotaShare, decoder, encode
-from holdfast.protocol.levels import CLIENTS_PER_SECOND_BITS, TOKENS_PER_SECOND_BITS
+from holdfast.protocol.levels import CLIENTS_PER_SECOND_BITS, DELEGATING, TOKENS_PER_SECOND_BITS
 
 from ..machine.records import NEVER_RESTORED
 from ..machine.rows import OFFER
@@ -33,7 +33,8 @@ class Survey:
         self.clock = 0
         """The group clock. The restored group continues it, so every mark keeps the time that it had left."""
         self.stamp = 0
-        """The timestamp that corresponds to the group's highest fencing token or client number."""
+        """The timestamp that corresponds to the group's highest fencing token or client number, or to the nodes' time
+        at its last entry if that is later."""
         self.restored = NEVER_RESTORED
         self.tenants: dict[int, TenantRow] = {}
         self.marks: Counter[int] = Counter()
@@ -50,6 +51,9 @@ class Survey:
 
     def _note_globals(self, found: GlobalsRow) -> None:
         self.clock, self.stamp, self.restored = found.clock, found.head.stamp, found.head.restored
+        if self.stamp and found.head.level >= DELEGATING:
+            # Only a new leader writes a timestamp, so the last one may be months old.
+            self.stamp += (found.clock - found.head.lifted_ms) // 1000
         for row in found.tenants:
             self.tenants[row.quota_share.tenant] = row
             self.stamp = max(

@@ -33,7 +33,8 @@ from .filter import Survey, filtered
 from .summary import read_meta
 
 CLOCK_ALLOWANCE_S: Final = 60
-"""How far the clocks of the old cluster and its clients may be ahead of the clock of the machine that restores."""
+"""How far the clocks of the old cluster and its clients may be ahead of the clock of the machine that restores, beyond
+what the backup has recorded."""
 FIRST_INDEX: Final = 2
 FIRST_TERM: Final = 0
 """The log position of the first snapshots. The index is above that of a genesis, so a replica that starts empty needs
@@ -92,10 +93,12 @@ class Restore:
         stamp = stamp_of(self._now_ms / 1000)
         if not stamp:
             raise FormationError(f"the clock of this machine is wrong (Unix time {self._now_ms // 1000}): correct it")
-        # The old counters may be ahead of the time. They have since advanced by at most one timestamp per second.
+        # The old counters and the old nodes' clocks, to which every new leader raised them, may be ahead of the time.
+        # Both have since advanced by at most one timestamp per second.
         for group, part in self._backup.parts.items():
             age_s = max(self._now_ms - part.taken_ms, 0) // 1000
-            stamp = max(stamp, (self._meta.stamp if group == META_GROUP else self._surveys[group].stamp) + age_s)
+            counters = self._meta.stamp if group == META_GROUP else self._surveys[group].stamp
+            stamp = max(stamp, counters + age_s, stamp_of((part.taken_ms + part.ahead_ms) / 1000) + age_s)
         if stamp + CLOCK_ALLOWANCE_S > STAMP_MAX:
             raise FormationError("new fencing tokens would exceed 2^53: check the clock of this machine")
         return stamp + CLOCK_ALLOWANCE_S

@@ -22,6 +22,7 @@ from holdfast.protocol.messages import refusal_of
 from ..raft.disk import DiskError
 from ..raft.snapshots import Snapshot
 from .engine_loop import EngineLoop
+from .environment import Clocks
 from .requests import GroupRequest
 
 IDLE_S: Final = 30.0
@@ -44,9 +45,10 @@ class _Opened:
 class SnapshotServer:
     """Handles the BACKUP messages of routers. The reads drive the work, so an abandoned backup costs nothing more."""
 
-    def __init__(self, node: int, engine: EngineLoop) -> None:
+    def __init__(self, node: int, engine: EngineLoop, clocks: Clocks) -> None:
         self._node = node
         self._engine = engine
+        self._clocks = clocks
         self._loop = asyncio.get_running_loop()
         self._opened: dict[int, _Opened] = {}
 
@@ -55,7 +57,9 @@ class SnapshotServer:
         try:
             request = decode_node_request(body)
             if isinstance(request, OpenSnapshot):
-                return encode(NodeResponse(handle=self._open(request.group)))
+                return encode(
+                    NodeResponse(handle=self._open(request.group), nodes_ms=int(self._clocks.unix_s() * 1000))
+                )
             return encode(NodeResponse(piece=self._read(request)))
         except UNREADABLE as error:
             failure: HoldfastError = BadMessage(f"invalid backup request: {error}")
@@ -96,13 +100,10 @@ class SnapshotServer:
         replica = self._engine.host.replicas.get(opened.group)
         if replica is None or replica.term != opened.term or not replica.ready:
             raise Unavailable(f"node {self._node} no longer leads group {opened.group}")
-        compaction = replica.compaction
-        if compaction.snapshot is not None and compaction.snapshot.index >= opened.index:
-            return compaction.snapshot
+        if replica.compaction.prepare(opened.index):
+            return replica.compaction.snapshot
         if replica.last_index < opened.index:
             self._engine.services[opened.group].write(GroupRequest(None, 0, _NO_BATCHES))
-        elif replica.applied_index >= opened.index and not compaction.is_writing and (job := compaction.begin()):
-            self._engine.host.jobs.append(job)
         self._engine.wake()
         return None
 

@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import copy
 import json
+import os
 from contextlib import closing
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
@@ -15,7 +17,7 @@ from holdfast_shard.backup.file import Backup
 from holdfast_shard.formation import write_directory
 from holdfast_shard.machine import LockMachine
 from holdfast_shard.raft.disk import RealDisk
-from tests.shard.backup.history import Group, History
+from tests.shard.backup.history import TAKEN_MS, Group, History
 
 
 @pytest.fixture
@@ -78,6 +80,32 @@ def test_directory_left_by_crash_is_read_without_any_change(tmp_path, history, b
     assert contents(node) == before
 
 
+def test_replica_that_moved_to_the_node_is_found_and_its_config_entries_change_nothing(tmp_path, backup) -> None:
+    history = History(replicas=1)
+    assert set(history.formation.members_of(3)) == {0}
+    for group in (1, 2):
+        mark(history, group, 1)
+        history.configure(group, (group, 3))
+        mark(history, group, 2)
+    node = history.store(tmp_path / "node", 3)
+    history.store_snapshot(node, 2)
+    assert backup(node)[1]["marks"] == 4
+    with Backup(tmp_path / "out") as found:
+        assert all(list(found.chunks(n)) == list(group.machine.export()) for n, group in history.groups.items())
+
+
+def test_snapshot_left_by_interrupted_deletion_is_not_taken_for_the_group(tmp_path, history, backup) -> None:
+    mark(history, 2, 1)
+    history.store_snapshot(tmp_path, 2)
+    mark(history, 2, 3)
+    node = history.store(tmp_path / "node", 1, deleted=(2,))
+    (left,) = tmp_path.glob("*.snap")
+    left.rename(node / left.name)
+    before = contents(node)
+    assert backup(node, options=["--yes"])[1]["slots_missing"] == 2048
+    assert contents(node) == before
+
+
 def test_missing_slots_need_confirmation_or_earlier_backup(tmp_path, history, backup) -> None:
     mark(history, 2, 3)
     earlier = history.back_up(tmp_path / "earlier")
@@ -97,6 +125,25 @@ def test_earlier_backup_replaces_replica_that_is_older(tmp_path, history, backup
     node = history.store(tmp_path / "node", 1)
     mark(history, 1, 3)
     assert backup(node, options=["--fill", history.back_up(tmp_path / "earlier")])[1]["marks"] == 3
+
+
+@pytest.mark.parametrize(
+    ("modified_ms", "measured_ms", "taken_ms", "ahead_ms"),
+    [(4000, 0, 4000, 0), (9000, 0, 5000, 4000), (4000, 7000, 4000, 7000), (-TAKEN_MS, 0, 0, 0)],
+    ids=["right", "in the future", "measured by the earlier backup", "reset to 1970"],
+)
+def test_time_of_directory_is_between_formation_and_present_and_shows_clock_that_was_ahead(
+    tmp_path, history, backup, monkeypatch, modified_ms, measured_ms, taken_ms, ahead_ms
+) -> None:
+    """The times count from the formation of the cluster. The command runs after 5,000 ms."""
+    monkeypatch.setattr("holdfast_shard.backup.directories.time", SimpleNamespace(time=lambda: TAKEN_MS / 1000 + 5))
+    earlier = history.back_up(tmp_path / "earlier", ahead_ms=measured_ms)
+    mark(history, 1, 1)
+    node = history.store(tmp_path / "node", 1)
+    os.utime(next(node.glob("journal*")), (0, (TAKEN_MS + modified_ms) // 1000))
+    backup(node, options=["--fill", earlier])
+    with Backup(tmp_path / "out") as found:
+        assert (found.parts[1].taken_ms - TAKEN_MS, found.parts[1].ahead_ms) == (taken_ms, ahead_ms)
 
 
 def test_empty_replacement_does_not_count_as_meta_group(tmp_path, history, backup) -> None:

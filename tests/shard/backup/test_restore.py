@@ -48,6 +48,8 @@ class Machines:
         self.meta = MetaMachine(self.formation.meta(), level)
         self.groups = {group: Cluster(LockMachine(genesis)) for group, genesis in self.formation.geneses().items()}
         self.folder = folder
+        self.ahead_ms = 0
+        """The error of the nodes' clocks that the backup records."""
         self.stamp(stamp_of(TAKEN_MS / 1000))
 
     @property
@@ -66,7 +68,7 @@ class Machines:
         machines = {group: each.machine for group, each in self.groups.items()} | {META_GROUP: self.meta}
         with BackupWriter(self.folder / "backup", self.formation.cluster) as writer:
             for group in machines.keys() - set(lost):
-                writer.add(Part(group, TAKEN_MS), machines[group].export())
+                writer.add(Part(group, TAKEN_MS, self.ahead_ms), machines[group].export())
             writer.finish()
         return self.folder / "backup"
 
@@ -170,6 +172,20 @@ def test_new_tokens_and_clients_are_above_those_issued_after_the_backup(cluster:
     assert last.number < first.number
     assert last.acquire("a").token < made.token_floor < first.acquire("a").token
     assert made.token_floor >> TOKENS_PER_SECOND_BITS == stamp_of(NOW_MS / 1000) + ahead_s + 60
+
+
+@pytest.mark.parametrize("evidence", ["recorded by the backup", "in the group clock"])
+def test_new_tokens_are_above_those_of_later_leader_whose_clock_was_ahead(cluster: Machines, evidence: str) -> None:
+    """The nodes' clocks are an hour ahead, but their last timestamp is an hour old and therefore looks right."""
+    old = cluster.first
+    if evidence == "recorded by the backup":
+        cluster.ahead_ms = 3_600_000
+    else:
+        old.pass_time(3_600_000)
+    made = cluster.restore()
+    old.append(build_entry(old.term, old.elapsed, [], Control(0, stamp_of(NOW_MS / 1000) + 3600)))
+    assert old.client().acquire("a").token < made.token_floor
+    assert made.token_floor >> TOKENS_PER_SECOND_BITS == stamp_of(NOW_MS / 1000) + 3600 + 60
 
 
 def test_gates_refuse_tokens_of_the_old_cluster_but_not_other_numbers(cluster: Machines) -> None:
