@@ -159,7 +159,7 @@ class Node:
         )
         self.executor = StepExecutor(number, self.engine, self.keeper, self._now, keeps_leaders=keep_leaders)
         self.controller = Controller(number, self.executor, self._now, propose=self._propose_to_meta)
-        self._snapshots = SnapshotServer(number, self.engine, self._clocks)
+        self._snapshots = SnapshotServer(number, self.engine, self.clocks)
         self.listener = Listener(
             self.formation,
             number,
