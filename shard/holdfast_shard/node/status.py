@@ -3,25 +3,50 @@
 from __future__ import annotations
 
 import os
-from typing import TYPE_CHECKING
+from typing import Protocol
 
 from holdfast._util.extensions import is_extension
 from holdfast.protocol.levels import KNOWN, NEWEST
+from holdfast.protocol.messages import NodeRecord
+from holdfast.protocol.tls import Certificates
 from holdfast.servers.expiry import certificate_status
 from holdfast.servers.telemetry.histogram import percentiles_ms
 
+from ..formation import Formation
 from ..machine import LockMachine
 from ..raft import Replica
+from .controller import Controller
+from .engine_loop import EngineLoop
+from .environment import Clocks
+from .executor import StepExecutor
+from .keeper import ReplicaKeeper
+from .listener import Listener
+from .peers import Peers
+from .roles import Roles
 
-if TYPE_CHECKING:
-    from .process import Node
+
+class NodeParts(Protocol):
+    """The attributes of a node that its status describes."""
+
+    formation: Formation
+    record: NodeRecord
+    address: str
+    tls: Certificates | None
+    clocks: Clocks
+    engine: EngineLoop
+    keeper: ReplicaKeeper
+    roles: Roles
+    listener: Listener
+    peers: Peers
+    executor: StepExecutor
+    controller: Controller
 
 
 def is_compiled() -> bool:
     return is_extension("holdfast_shard.machine.lock_table")
 
 
-def status_of(node: Node, tenants: list[int]) -> dict[str, object]:
+def status_of(node: NodeParts, tenants: list[int]) -> dict[str, object]:
     """Return the node's status, including the usage of each of ``tenants`` in its groups.
 
     Health data is included only if ``tenants`` is empty, because routers poll the usage often and do not need it.
@@ -44,7 +69,7 @@ def status_of(node: Node, tenants: list[int]) -> dict[str, object]:
     }
 
 
-def _health(node: Node) -> dict[str, object]:
+def _health(node: NodeParts) -> dict[str, object]:
     return {
         "sync_ms": percentiles_ms(node.engine.recent_syncs),
         "loop_late_ms": percentiles_ms(node.engine.recent_lateness),
@@ -58,7 +83,7 @@ def _health(node: Node) -> dict[str, object]:
     }
 
 
-def _group(node: Node, replica: Replica, tenants: list[int]) -> dict[str, object]:
+def _group(node: NodeParts, replica: Replica, tenants: list[int]) -> dict[str, object]:
     service = node.engine.services[replica.group]
     machine = service.machine
     status: dict[str, object] = {
