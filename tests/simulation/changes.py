@@ -51,7 +51,7 @@ class Changes:
         self._waits_for = ""
 
     async def _show(self) -> ClusterInfo:
-        return msgspec.convert(await self._operator.insist({"type": "cluster.show"}), ClusterInfo)
+        return msgspec.convert((await self._operator.insist({"type": "cluster.show"}))["result"], ClusterInfo)
 
     async def set_replicas(self, change: Change) -> None:
         await self._operator.insist({"type": "cluster.set", "replicas": change.number})

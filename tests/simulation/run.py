@@ -225,7 +225,7 @@ class Run:
         drawn = mock.patch(
             "holdfast_router.operations.local_link.SystemRandom", return_value=self.world.stream("routers' own draws")
         )
-        metrics = mock.patch("holdfast_router.process.Metrics")
+        metrics = mock.patch("holdfast_router.process.Metrics", **{"return_value.instruments.loop_watch.recent": ()})
         patches = contextlib.ExitStack()
         patches.enter_context(mock.patch.object(Exchange, "is_cut", property(is_cut)))
         patches.enter_context(mock.patch.object(Acceptor, "listen", listen))

@@ -1,0 +1,79 @@
+"""Short plans in which the cluster changes. A run fails unless it keeps every guarantee and settles in the end."""
+
+from __future__ import annotations
+
+from collections import Counter
+from typing import Any
+
+import pytest
+
+from holdfast.protocol.levels import COORDINATING, OLDEST
+from tests.simulation.plan import Ambush, Change, Client, Fault, Plan, Step
+from tests.simulation.run import run
+from tests.simulation.search import first_failure
+from tests.simulation.seeds import CHANGES_FROM, MOMENTS, make_plan, seeds_from
+
+_HOLDER = Client(True, ((Step("hold", "a", ttl=10.0, hold=2.0, think=0.9, number=1),),))
+_WORKER = Client(True, ((Step("hold", "b", think=0.3, number=1),) * 12,))
+
+
+def _replicas(at: float, count: int) -> Change:
+    return Change(at, "set_replicas", count)
+
+
+def _check(*changes: Change, reaches: tuple[str, ...] = (), faults: tuple[Fault, ...] = (), **shape: Any) -> Counter:
+    verdict = run(Plan(1, groups=1, routers=1, clients=(_HOLDER, _WORKER), faults=faults, changes=changes, **shape))
+    assert verdict.violation == ""
+    assert [state for state in reaches if not verdict.counts[f"state: {state}"]] == []
+    return verdict.counts
+
+
+def test_group_grows_from_one_replica_and_shrinks_again_without_an_error() -> None:
+    counts = _check(
+        _replicas(1.0, 3), _replicas(2.5, 1), replicas=1, reaches=("sole voter got a partner", "replica deleted")
+    )
+    assert [what for what in counts if what.startswith("outcome")] == []
+
+
+@pytest.mark.long
+def test_meta_group_and_lock_group_grow_to_five_at_once() -> None:
+    counts = _check(_replicas(1.0, 5), nodes=5, replicas=3, meta_replicas=1)
+    assert counts["state: voters committed"] == 6
+
+
+@pytest.mark.long
+def test_newcomer_that_is_cut_off_is_withdrawn_when_the_change_is_undone() -> None:
+    cut = Ambush("replica created", "subject", "isolate_node", seconds=2.5)
+    _check(_replicas(1.0, 3), _replicas(2.0, 1), replicas=1, ambushes=(cut,), reaches=("newcomer withdrawn",))
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("level", [OLDEST, COORDINATING])
+def test_older_cluster_changes_only_after_its_upgrade(level: int) -> None:
+    _check(_replicas(0.5, 3), replicas=1, meta_replicas=1, level=level, reaches=("voters of the meta group changed",))
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("amount", [0.1, 0.7, 0.9], ids=["older", "damaged", "lost"])
+def test_new_voter_keeps_its_replica_without_its_members_file(amount: float) -> None:
+    faults = tuple(Fault(0.9, "lose_members", node, 6, seconds=2.0, amount=amount) for node in (1, 2))
+    counts = _check(_replicas(1.0, 3), replicas=1, meta_replicas=1, faults=faults)
+    assert not counts["state: replica deleted"]
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("victim", ["controller", "leader", "subject"])
+def test_change_survives_a_power_failure_at_each_step(victim: str) -> None:
+    moments = [moment for moment in MOMENTS if moment != "withdrawal begun"]
+    ambushes = tuple(Ambush(moment, victim, "power_node", seconds=0.0) for moment in moments)
+    reaches = tuple(f"ambush: {moment}" for moment in moments)
+    faults = (Fault(14.0, "slew"),)  # Ambushes end with the last fault.
+    _check(_replicas(1.0, 3), _replicas(9.0, 1), replicas=1, faults=faults, ambushes=ambushes, reaches=reaches)
+
+
+@pytest.mark.long
+def test_seeds_with_changes_violate_no_guarantee() -> None:
+    seeds = seeds_from(0, 4, only_changes=True)
+    assert seeds[0] == CHANGES_FROM
+    assert all(make_plan(seed).changes for seed in seeds)
+    assert first_failure(seeds) is None
