@@ -20,6 +20,7 @@ from tests.support.tenants import meta_of
 async def test_operator_sees_the_shape_and_a_tenant_does_not(node, router):
     shown = await router.operations.administer(node.caller(router, node.operator_key), SetCluster(1))
     assert shown.wanted == WantedInfo(2, 1, "")
+    assert (shown.settled, shown.waiting) == (True, [])
     assert [(each.node, each.up, each.replicas, each.leads) for each in shown.nodes] == [(1, True, 3, 3)]
     assert [(each.voters, each.slots) for each in shown.groups] == [([1], 0), ([1], 2048), ([1], 2048)]
     for request in (ShowCluster(), SetCluster(1)):
