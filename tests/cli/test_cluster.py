@@ -19,7 +19,7 @@ GROWING = replace(
     SETTLED,
     settled=False,
     groups=[GROUPS[0], replace(GROUPS[1], voters=[1, 2], learners=[3])],
-    waiting=[Waiting(1, "node_down", "node 3 is down")],
+    waiting=[Waiting(1, "node_down", "group 1 needs node 3")],
 )
 
 
@@ -65,7 +65,7 @@ def test_show_prints_nodes_groups_and_obstacles(router, capfd):
     lines = [" ".join(line.split()) for line in out.splitlines()]
     assert lines[0] == "cluster c1 is not settled yet: 3 nodes, 1 lock group with 3 replicas, level 5"
     assert {"3 10.0.0.3:7001 - active down 2 1", "meta 1 1,2,3 - -", "1 2 1,2 3 4096"} <= set(lines)
-    assert lines[-1] == "group 1 is waiting: node 3 is down"
+    assert lines[-1] == "group 1 needs node 3"
     assert err == "holdfast: warning: a \ufffd[31m warning\n"
 
 
@@ -86,7 +86,7 @@ def test_set_shows_each_step_once_and_outlasts_a_failing_router(router, capfd):
     out, err = capfd.readouterr()
     assert json.loads(out)["settled"]
     assert err.splitlines() == [
-        "holdfast: group 1 is waiting: node 3 is down",
+        "holdfast: group 1 needs node 3",
         "holdfast: group 1 now has the voters 1,2,3",
     ]
     assert router.requests == [SetCluster(3), *[ShowCluster()] * 5]
@@ -101,7 +101,7 @@ def test_no_wait_returns_once_the_change_is_recorded(router):
 @pytest.mark.parametrize(
     ("response", "code", "message"),
     [
-        (GROWING, 75, "group 1 is waiting: node 3 is down; the cluster continues by itself"),
+        (GROWING, 75, "group 1 needs node 3; the cluster continues by itself"),
         (Unavailable("no router responded"), 69, "no router responded"),
         (KeyboardInterrupt(), 130, "follow it with 'holdfast cluster wait'"),
     ],

@@ -188,7 +188,7 @@ def _group_row(group: GroupInfo) -> tuple[object, ...]:
 
 
 def _obstacle(waiting: Waiting) -> str:
-    return f"{_group_name(waiting.group)} is waiting: {printable(waiting.detail)}"
+    return printable(waiting.detail)
 
 
 def _group_name(group: int) -> str:

@@ -86,7 +86,7 @@ class Waiting(Struct, frozen=True):
     reason: str
     """The kind of obstacle: ``catching_up``, ``node_down`` or ``no_leader``."""
     detail: str
-    """A description for people."""
+    """A sentence for people, which names the group."""
 
 
 class JoinTokenInfo(Struct, frozen=True):

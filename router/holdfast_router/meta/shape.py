@@ -14,7 +14,7 @@ from typing import Final
 import msgspec
 
 from holdfast.protocol.cluster import ClusterInfo, GroupInfo, NodeInfo, Waiting, WantedInfo
-from holdfast.protocol.layout import ControllerView, Layout, genesis_layout
+from holdfast.protocol.layout import ControllerView, GroupLayout, Layout, genesis_layout
 from holdfast.protocol.levels import HARDENED, OLDEST
 from holdfast.protocol.messages import MetaRecord
 from holdfast.protocol.status import ClusterStatus
@@ -90,17 +90,16 @@ def view_without_controller(report: ClusterStatus, layout: Layout, record_versio
     levels = [group.level for node in report.nodes for group in node.groups if group.group == META_GROUP]
     level = max([HARDENED if layout.version else OLDEST, *levels])
     waiting = tuple(
-        Waiting(each.group, "no_leader", f"it has no leader: start a majority of nodes {_listed(each.voters)}")
-        for each in layout.groups
-        if each.group not in leaders
+        Waiting(each.group, "no_leader", _without_leader(each)) for each in layout.groups if each.group not in leaders
     )
     up = tuple(node.node for node in report.nodes if node.up)
     slow = tuple(node.node for node in report.nodes if node.slow)
     return ControllerView(layout, record_version, level, up, slow, leaders, waiting, level < HARDENED and not waiting)
 
 
-def _listed(nodes: tuple[int, ...]) -> str:
-    return ", ".join(map(str, nodes))
+def _without_leader(group: GroupLayout) -> str:
+    voters = ", ".join(map(str, group.voters))
+    return f"group {group.group} has no leader: a majority of its voters ({voters}) must be running and connected"
 
 
 def describe(view: ControllerView, record: MetaRecord, addresses: Mapping[int, str]) -> ClusterInfo:
