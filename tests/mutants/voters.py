@@ -1,0 +1,150 @@
+"""Bugs in Raft's membership changes: CONFIG entries, learners and deleted replicas."""
+
+from __future__ import annotations
+
+from holdfast_shard.raft import MultiRaftHost, VoterList
+from holdfast_shard.raft.compaction import Compaction, SnapshotTransfer
+from holdfast_shard.raft.elections import Elections
+from holdfast_shard.raft.journal import Journal, RecoveredGroup
+from holdfast_shard.raft.log import Log
+from holdfast_shard.raft.member import Member
+from holdfast_shard.raft.messages import Beat, BeatReply, Message
+from holdfast_shard.raft.reconfiguration import Reconfiguration
+from holdfast_shard.raft.replica import Replica
+from holdfast_shard.raft.replication import Replication
+from holdfast_shard.raft.snapshot_turn import SnapshotTurn
+
+from .mutant import Apply, Mutant, Promise, Selection, patch
+
+_CHANGES = Selection(("tests/shard/raft/test_membership.py",))
+_LEARNERS = Selection(("tests/shard/raft/test_learners.py",))
+_DELETIONS = Selection(("tests/shard/raft/test_deleted_replicas.py",))
+
+
+def _counts_a_learner(self: Replication, peer: int, index: int, now: float) -> None:
+    """Count a learner's acknowledgement as that of a voter."""
+    _ACKNOWLEDGED(self, peer, index, now)
+    if peer in self.progress and not self.progress[peer].votes and self._replica.peers:
+        self.count(self._replica.peers[0], self.progress[peer], now)
+        self._replica.count_soon()
+
+
+def _lets_a_learner_spare_a_voter(self: Replication, index: int) -> bool:
+    return self._replica.is_majority(1 + sum(progress.match >= index for progress in self.progress.values()))
+
+
+def _waits_for_the_learner(self: Replica, write: int, now: float) -> bool:
+    due = self._count_due
+    durable = _SYNCED(self, write, now)
+    if self.replication.progress and not self.replication.voting:
+        self._count_due = due
+    return durable
+
+
+def _answers_only_its_own_voters(self: MultiRaftHost, peer: int, message: Message, now: float) -> None:
+    replica = None if isinstance(message, Beat | BeatReply) else self.replicas.get(message.group)
+    if replica is None or not replica.has_state or replica.talks_to(peer):
+        _DISPATCH(self, peer, message, now)
+
+
+def _forgets_term_and_vote(self: Journal, group: int) -> RecoveredGroup:
+    return RecoveredGroup(tombstone=_STORED(self, group).tombstone)
+
+
+def _deletes_files_at_once(self: Compaction) -> None:
+    _CLOSE(self)
+    self.store.remove_all()
+
+
+def _returns_to_the_genesis(self: Replica, *arguments: object) -> None:
+    _INIT(self, *arguments)
+    if not self.has_state and self.me in self.compaction.voters().voters:
+        self.has_state = True
+        self.log.start_voters(self.compaction.voters())
+
+
+def _stores_the_newest_voters(self: Log, index: int) -> VoterList:
+    return self.config if index == self.applied_index else _CONFIG_AT(self, index)
+
+
+_ACKNOWLEDGED, _SYNCED, _DISPATCH = Replication.acknowledged, Replica.synced, MultiRaftHost._dispatch
+_STORED, _CLOSE, _INIT, _CONFIG_AT = Journal.stored, Compaction.close, Replica.__init__, Log.config_at
+
+
+def _always(owner: type, name: str, result: object) -> Apply:
+    return patch(owner, name, lambda *_: result)
+
+
+def _mutant(name: str, breaks: Promise, apply: Apply, tests: Selection) -> Mutant:
+    return Mutant(f"voters: {name}", breaks, apply, (tests,))
+
+
+MUTANTS = (
+    _mutant(
+        "a change before the leader has committed in its term", Promise.ELECTED,
+        _always(Reconfiguration, "has_committed_in_term", True), _CHANGES,
+    ),
+    _mutant("a change during another", Promise.ELECTED, _always(Reconfiguration, "is_changing", False), _CHANGES),
+    _mutant("two change at once", Promise.ELECTED, _always(Reconfiguration, "is_too_different", False), _CHANGES),
+    _mutant("a leader removes itself", Promise.KEPT, _always(Reconfiguration, "removes_leader", False), _CHANGES),
+    _mutant("a change from an older record", Promise.KEPT, _always(Reconfiguration, "is_outdated", False), _CHANGES),
+    _mutant("every follower has caught up", Promise.ANSWERED, _always(Replication, "caught_up", True), _CHANGES),
+    _mutant("a truncated change stays in force", Promise.ELECTED, _always(Log, "revert_voters", None), _CHANGES),
+    _mutant(
+        "an uncommitted change is in the snapshot", Promise.ELECTED,
+        patch(Log, "config_at", _stores_the_newest_voters), _CHANGES,
+    ),
+    _mutant(
+        "a removed one is sent its removal", Promise.ANSWERED,
+        patch(Reconfiguration, "may_learn", lambda self, node: node not in self._replica.voters), _CHANGES,
+    ),
+    _mutant(
+        "a replica answers only those in its own list", Promise.ANSWERED,
+        patch(MultiRaftHost, "_dispatch", _answers_only_its_own_voters), _CHANGES,
+    ),
+    _mutant(
+        "a sole one reports a commit before its sync", Promise.KEPT,
+        patch(Member, "durable_commit", property(lambda self: self.log.commit_index)), _LEARNERS,
+    ),
+    _mutant(
+        "a sole one waits for learners", Promise.ANSWERED, patch(Replica, "synced", _waits_for_the_learner), _LEARNERS,
+    ),
+    _mutant("a learner counts", Promise.KEPT, patch(Replication, "acknowledged", _counts_a_learner), _LEARNERS),
+    _mutant(
+        "a learner makes a needed one spare", Promise.ANSWERED,
+        patch(Replication, "_majority_has", _lets_a_learner_spare_a_voter), _LEARNERS,
+    ),
+    _mutant(
+        "a learner campaigns", Promise.ELECTED,
+        patch(Elections, "may_campaign", lambda self: self._replica.may_vote), _LEARNERS,
+    ),
+    _mutant(
+        "no entries are kept for a learner", Promise.ANSWERED,
+        patch(Compaction, "kept_from", lambda self, index: index), _LEARNERS,
+    ),
+    _mutant("a node receives all snapshots at once", Promise.COUNTED, _always(SnapshotTurn, "claim", True), _LEARNERS),
+    _mutant(
+        "a replica without state votes", Promise.KEPT,
+        patch(Member, "may_vote", property(lambda self: not self._fresh)), _DELETIONS,
+    ),
+    _mutant(
+        "a deleted one accepts an older snapshot", Promise.KEPT, _always(SnapshotTransfer, "is_admitted", True),
+        _DELETIONS,
+    ),
+    _mutant(
+        "a deleted one forgets its term and vote", Promise.ELECTED, patch(Journal, "stored", _forgets_term_and_vote),
+        _DELETIONS,
+    ),
+    _mutant(
+        "a deleted one returns to the genesis", Promise.KEPT, patch(Replica, "__init__", _returns_to_the_genesis),
+        _DELETIONS,
+    ),
+    _mutant(
+        "files are deleted before the tombstone is durable", Promise.DURABLE,
+        patch(Compaction, "close", _deletes_files_at_once), _DELETIONS,
+    ),
+    _mutant(
+        "a new snapshot is deleted with the old files", Promise.DURABLE, _always(MultiRaftHost, "is_deleting", False),
+        _DELETIONS,
+    ),
+)  # fmt: skip
