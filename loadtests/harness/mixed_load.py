@@ -101,8 +101,10 @@ class Load:
         ]
         await client.end_session(session)
 
-    def times_ms(self, start: float, end: float, groups: Collection[int]) -> list[float]:
-        return sorted(took_ms for began, group, took_ms in self.cycles if start <= began < end and group in groups)
+    def times_ms(self, start: float, end: float, groups: Collection[int] | None = None) -> list[float]:
+        """Return the sorted times of the cycles that began in this period, in these groups or in all."""
+        found = ((group, took_ms) for began, group, took_ms in self.cycles if start <= began < end)
+        return sorted(took_ms for group, took_ms in found if groups is None or group in groups)
 
 
 async def keep_alive(client: HttpClient, session: str) -> None:

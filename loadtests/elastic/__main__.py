@@ -1,0 +1,103 @@
+"""Change the nodes and replicas of a cluster under load, and kill nodes at each step of such a change.
+
+An SDK, an agent and the HTTP API run lock cycles throughout. Meanwhile, an SDK holds locks and waits for work, and an
+HTTP session holds locks. The exit code is 1 if a call fails, a lock is lost, a token does not rise, the cluster does
+not settle, replicas differ, or the p99 of a cycle during a planned change is not under three times its usual value.
+"""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import sys
+import time
+from contextlib import ExitStack
+
+import uvloop
+from rich.console import Console
+from rich.table import Table
+
+import holdfast
+from loadtests.harness.local_agent import local_agent
+from loadtests.harness.mixed_load import Load, connected, mixed_load, parse_with_load_options, released_worker
+from loadtests.harness.tables import numbers, table_of
+
+from .cases import CASES, Case
+from .stage import TIMEOUT_S, Change, Cluster, Stage
+
+RATIO_MAX = 3.0
+OFFERS_PER_CALL = 1000
+PROBLEMS_SHOWN = 10
+
+
+async def fill(client: holdfast.Client, marks: int) -> None:
+    """Store ``marks`` offers, so that a new replica has state to copy."""
+    for start in range(0, marks, OFFERS_PER_CALL):
+        await client.offer(*(f"orders/{at}" for at in range(start, min(start + OFFERS_PER_CALL, marks))))
+
+
+def add_rows(table: Table, load: Load, usual: Change, changes: list[Change]) -> list[str]:
+    """Add a row for each change to the table. Return a problem for each planned change that missed the target."""
+
+    def times_ms(change: Change) -> list[float]:
+        seconds = max(change.seconds, usual.seconds) if change.is_planned else change.seconds
+        return load.times_ms(change.began, change.began + seconds)
+
+    usual_ms, problems = p99(times_ms(usual)), []
+    for change in changes:
+        times = times_ms(change)
+        figures = (f"{value:.1f}" for value in (change.seconds, usual_ms, p99(times), times[-1]))
+        table.add_row(change.title, f"{len(times):,}", *figures)
+        if change.is_planned and p99(times) >= RATIO_MAX * usual_ms:
+            problems.append(f"{change.title}: the p99 is {p99(times) / usual_ms:.1f} times its usual value")
+    return problems
+
+
+def p99(times: list[float]) -> float:
+    return times[int(0.99 * len(times))]
+
+
+async def measure(case: Case, cluster: Cluster, agent_url: str, options: argparse.Namespace, table: Table) -> list[str]:
+    async with cluster.admin() as admin, connected(cluster, agent_url) as clients:
+        stage = Stage(cluster, admin, options.seconds)
+        await fill(clients.holder, options.marks)
+        await stage.settled()
+        async with mixed_load(cluster, clients, options.rate) as load:
+            usual = Change("usual", time.monotonic(), options.seconds, is_planned=True)
+            await asyncio.sleep(options.seconds)
+            await case.run(stage)
+    diverged = (await asyncio.to_thread(cluster.status, TIMEOUT_S)).diverged()
+    return [*load.problems, *diverged, *add_rows(table, load, usual, stage.changes)]
+
+
+def run(case: Case, options: argparse.Namespace, table: Table) -> list[str]:
+    """Run a case on a new cluster, and return its problems."""
+    with Cluster(shape=case.shape) as cluster, local_agent(cluster) as (_, agent_url), ExitStack() as workers:
+        for path in options.sdk:
+            workers.enter_context(released_worker(cluster, path))
+        return uvloop.run(measure(case, cluster, agent_url, options, table))
+
+
+def main(arguments: list[str] | None = None) -> int:
+    parser = argparse.ArgumentParser(prog="python -m loadtests.elastic", description=__doc__)
+    parser.add_argument("cases", nargs="*", metavar="CASE", help=f"any of {', '.join(CASES)} (default: all)")
+    parser.add_argument("--marks", type=int, default=10_000, help="number of stored offers (default: 10,000)")
+    parser.add_argument("--seconds", type=float, default=10.0, help="shortest time for a p99 (default: 10)")
+    options = parse_with_load_options(parser, arguments)
+    if unknown := [name for name in options.cases if name not in CASES]:
+        parser.error(f"CASE must be one of {', '.join(CASES)}, got {unknown[0]}")
+    for name in ("marks", "seconds"):
+        if not getattr(options, name) >= 1:
+            parser.error(f"--{name} must be at least 1, got {getattr(options, name)}")
+    table = table_of("Lock cycles during each change", ["change"])
+    numbers(table, ["cycles", "settled after, s", "usual p99, ms", "p99, ms", "slowest, ms"])
+    problems = [f"{name}: {each}" for name in options.cases or CASES for each in run(CASES[name], options, table)]
+    Console(width=160).print(table)
+    print(f"{len(problems)} problems")
+    for problem in problems[:PROBLEMS_SHOWN]:
+        print(problem, file=sys.stderr)
+    return 1 if problems else 0
+
+
+if __name__ == "__main__":
+    sys.exit(main())
