@@ -463,6 +463,29 @@ GROUP_ROWS: list[Row] = [
             "{{instance}}",
         ),
     ],
+    "Changes",
+    [
+        lines(
+            "Voters",
+            "The replicas that count towards each group's majority, and the number that lock groups should have.",
+            {
+                OF_GROUP: f"max by (group) (holdfast_group_members{GROUP} and holdfast_group_leading == 1)",
+                "wanted": "max(holdfast_controller_wanted_replicas)",
+            },
+        ),
+        chart(
+            "Learners",
+            "New replicas that do not vote yet.",
+            f"max by (group) (holdfast_controller_learners{GROUP})",
+            OF_GROUP,
+        ),
+        chart(
+            "Groups waiting",
+            "Groups that are not yet as wanted, by the obstacle. `holdfast cluster show` names them.",
+            "max by (reason) (holdfast_controller_groups_waiting)",
+            "{{reason}}",
+        ),
+    ],
     "Log",
     [
         latency(

@@ -112,6 +112,14 @@ spec:
             summary: Node {{ $labels.instance }} is over a minute behind in group {{ $labels.group }}.
             runbook: docs/operations/runbooks.md#holdfastreplicalagging
 
+        - alert: HoldfastChangeStuck
+          expr: min by (namespace) (holdfast_controller_settled) == 0
+          for: 5m
+          labels: {severity: warning}
+          annotations:
+            summary: The cluster has not reached the wanted nodes and replicas for 5 minutes.
+            runbook: docs/operations/runbooks.md#holdfastchangestuck
+
         - alert: HoldfastReplicasDisagree
           expr: max_over_time(group:holdfast_digests_differ:bool[5m]) > 0
           labels: {severity: critical}

@@ -17,6 +17,7 @@ from holdfast.servers.telemetry.metrics import Instruments, Measured, Observe, s
 from ..machine import Machine
 from ..raft import MultiRaftHost, Replica
 from .controller import Controller
+from .controller_metrics import create_controller_metrics
 from .environment import Clocks
 from .executor import StepExecutor
 from .leadership import LeadershipLog
@@ -66,7 +67,7 @@ class NodeMetrics:
         self.tenants = TenantMetrics(engine.services, self._led_term, tenant_ids)
         self.instruments = Instruments("holdfast.node", POINTS_MAX, lambda: [tls], look=self._look)
         self._create()
-        self._create_for_controller(controller, executor)
+        create_controller_metrics(self.instruments, controller, executor)
         self.tenants.create(self.instruments)
 
     def _led_term(self, group: int) -> int | None:
@@ -149,21 +150,6 @@ class NodeMetrics:
             "clock.ahead_seconds",
             single(lambda: self._clock_ahead_s),
             "Offset of this node's clock from the median of all nodes, measured when they last connected",
-        )
-
-    def _create_for_controller(self, controller: Controller, executor: StepExecutor) -> None:
-        gauge = self.instruments.gauge
-        gauge("node.slow", single(lambda: int(bool(executor.slow))), "Whether this node is much slower than the others")
-        gauge("controller.active", single(lambda: int(controller.is_active)), "Whether this node runs the controller")
-        gauge(
-            "controller.waiting",
-            single(lambda: len(controller.waiting)),
-            "Number of steps that the controller wants but cannot take yet",
-        )
-        self.instruments.counter(
-            "leader_transfers",
-            lambda: (Observation(count, {"reason": reason}) for reason, count in executor.transfers.items()),
-            "Leadership transfers that this node has started for the controller",
         )
 
     def _replicas(self, value: Callable[[Replica], int]) -> Observe:

@@ -45,6 +45,16 @@ def test_alert_fires_for_node_that_is_much_slower_than_the_others(cluster: Watch
         cluster.status_says(0, f"node {node} is slow and should lead no group: its syncs take")
 
 
+def test_alert_fires_while_a_change_waits_for_a_node(cluster: WatchedCluster) -> None:
+    cluster.command("cluster", "set", "--replicas", "1", "--yes")
+    with cluster.expecting("HoldfastChangeStuck"), cluster.killed(cluster.follower()):
+        cluster.command("cluster", "set", "--replicas", "3", "--yes", "--no-wait")
+        cluster.fires("HoldfastChangeStuck")
+        assert cluster.query('holdfast_controller_groups_waiting{reason="node_down"} == 1')
+        assert cluster.query("holdfast_controller_wanted_replicas == 3")
+    cluster.command("cluster", "wait")
+
+
 def test_alerts_fire_for_diverged_replica_and_restore_from_backup(cluster: WatchedCluster) -> None:
     assert not cluster.query("max_over_time(group:holdfast_digests_differ:bool[1h]) > 0"), "no other fault looks so"
     node = cluster.follower()

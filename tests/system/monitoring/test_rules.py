@@ -63,6 +63,7 @@ CASES = [
     ("RedundancyLost", 120, 0, {"holdfast_group_members_away": gauge(0, 1)}),
     ("ReplicaStuck", 150, 0, replica(0)),
     ("ReplicaLagging", 210, 0, replica(10)),
+    ("ChangeStuck", 300, 0, {"holdfast_controller_settled": gauge(1, 0)}),
     ("ReplicasDisagree", 0, 300, digests()),
     ("ReplicaLostEntries", 0, 0, {"holdfast_group_members_diverged": gauge(0, 1)}),
     ("TargetDown", 120, 0, {'up{job="holdfast-node"}': gauge(1, 0), 'up{job="other"}': gauge(0, 0)}),

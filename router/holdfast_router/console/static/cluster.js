@@ -117,12 +117,13 @@ function controller(shape, nodes) {
     key: `${group} ${reason}`,
     cells: [nameOf(group), REASONS[reason] ?? reason, sentence(detail)],
   }));
+  const moves = host.waiting.filter((text) => !shape.waiting.some(({ detail }) => detail === text));
   return panel("Controller", [
     h("p", {}, `Wanted: ${counted(groups, "lock group")} with ${counted(replicas, "replica")} each. `,
       shape.settled ? h("span", { class: "good" }, "The cluster has settled.") : h("span", { class: "warn" }, "A change is under way.")),
     obstacles.length > 0 && table("Waiting groups", [["Group"], ["Reason"], ["Detail"]], obstacles, ""),
     h("p", {}, `The controller runs on node ${host.node}. Leaders: ${led.join(", ")}.`),
-    host.waiting.length > 0 && h("ul", { class: "note" }, host.waiting.map((text) => h("li", {}, sentence(text)))),
+    moves.length > 0 && h("ul", { class: "note" }, moves.map((text) => h("li", {}, sentence(text)))),
   ]);
 }
 

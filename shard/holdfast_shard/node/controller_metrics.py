@@ -1,0 +1,59 @@
+"""The metrics that show what the controller wants, what it waits for, and which steps a node has taken for it."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Iterable
+from typing import Final
+
+from opentelemetry.metrics import Observation
+
+from holdfast.protocol.layout import ControllerView
+from holdfast.servers.telemetry.metrics import Instruments, Observe, single
+
+from .controller import Controller
+from .executor import StepExecutor
+
+REASONS: Final = ("catching_up", "node_down", "no_leader")
+"""The reasons that are reported even while no group waits for them, so that their series have no gaps."""
+
+
+def create_controller_metrics(instruments: Instruments, controller: Controller, executor: StepExecutor) -> None:
+    def from_view(observe: Callable[[ControllerView], Iterable[Observation]]) -> Observe:
+        """Report a metric only while this node runs the controller."""
+        return lambda: () if (view := controller.view) is None else observe(view)
+
+    gauge = instruments.gauge
+    gauge("node.slow", single(lambda: int(bool(executor.slow))), "Whether this node is much slower than the others")
+    instruments.counter(
+        "leader_transfers",
+        lambda: (Observation(count, {"reason": reason}) for reason, count in executor.transfers.items()),
+        "Leadership transfers that this node has started for the controller",
+    )
+    gauge("controller.active", single(lambda: int(controller.is_active)), "Whether this node runs the controller")
+    gauge(
+        "controller.waiting",
+        single(lambda: len(controller.waiting)),
+        "Number of steps that the controller wants but cannot take yet",
+    )
+    gauge(
+        "controller.settled",
+        from_view(lambda view: [Observation(int(view.settled))]),
+        "Whether all groups have the replicas that the controller wants",
+    )
+    gauge(
+        "controller.wanted_replicas",
+        from_view(lambda view: [Observation(view.layout.replicas)]),
+        "Number of replicas that each lock group should have",
+    )
+    gauge("controller.learners", from_view(_learners), "Number of nodes that should become voters of the group")
+    gauge("controller.groups_waiting", from_view(_waiting), "Number of groups that are not as wanted, by the obstacle")
+
+
+def _learners(view: ControllerView) -> Iterable[Observation]:
+    return (Observation(len(each.newcomers), {"group": each.group}) for each in view.layout.groups)
+
+
+def _waiting(view: ControllerView) -> Iterable[Observation]:
+    counts = dict.fromkeys(REASONS, 0) | Counter(each.reason for each in view.waiting)
+    return (Observation(count, {"reason": reason}) for reason, count in counts.items())
