@@ -15,11 +15,24 @@ STEPS_PER_RUN = 300
 """The number of steps in a run. Each makes one to eight SDK calls, so nearly all runs reach :data:`OPERATIONS_MIN`."""
 STEPS_UNDER_A_TOTAL = 390
 """The number of steps when the tenant has a low quota, which rejects the first call of many steps."""
-FAULTS = (6, 14)
-FAULTS_S = (4.0, 9.0)
-"""The range of durations of the fault phase."""
-CHANGE_S = 2.0
+CHANGE_S = 1.0
 """The time for which the fault phase lasts at least after a change of the cluster."""
+
+
+@dataclass(frozen=True, slots=True)
+class Size:
+    """The ranges from which the length of a run is drawn."""
+
+    load: float = 1.0
+    """The fraction of the usual calls that the run makes."""
+    faults: tuple[int, int] = (6, 14)
+    faults_s: tuple[float, float] = (4.0, 9.0)
+    """The range of durations of the fault phase."""
+    longest_s: float = 6.0
+    """The longest duration of a fault."""
+
+
+FULL = Size()
 
 
 @dataclass(frozen=True, slots=True)
@@ -283,20 +296,20 @@ RECIPE_STEPS: dict[str, dict[str, tuple[int, tuple[str, ...]]]] = {
 """The weight of each step, and the names that it draws from."""
 
 
-def draw_plan(seed: int, nodes: int = 0, load: float = 1.0) -> Plan:
+def draw_plan(seed: int, nodes: int = 0, size: Size = FULL) -> Plan:
     """Draw the plan of a cluster whose nodes stay the same. ``nodes`` is their number, or 0 to draw it too.
 
-    A ``load`` below 1 makes the run cheaper: it has that fraction of the calls, and neither a siege nor an outage.
+    Only a run of the full size can have a siege or an outage, which take long.
     """
     chance = random.Random(f"{seed}/plan")
     routers = chance.choice((1, 2, 2))
     groups = chance.choice((1, 2, 2))
     names = [f"name-{number}" for number in range(chance.choice((3, 5, 8)))]
     pools = [f"pool-{number}" for number in range(2)]
-    lasts = chance.uniform(*FAULTS_S)
+    lasts = chance.uniform(*size.faults_s)
     count = chance.randint(*CLIENTS)
     total = chance.choice(TOTALS)
-    per_worker = int(load * (STEPS_UNDER_A_TOTAL if total else STEPS_PER_RUN)) // (count * WORKERS) + 1
+    per_worker = int(size.load * (STEPS_UNDER_A_TOTAL if total else STEPS_PER_RUN)) // (count * WORKERS) + 1
     busy = chance.choice((0.3, 0.6, 1.0))
     pace = busy * lasts / per_worker
 
@@ -319,7 +332,7 @@ def draw_plan(seed: int, nodes: int = 0, load: float = 1.0) -> Plan:
         else each
         for number, each in enumerate(clients)
     )
-    drawn = [draw_fault(chance, lasts) for _ in range(chance.randint(*FAULTS))]
+    drawn = [draw_fault(chance, lasts, size) for _ in range(chance.randint(*size.faults))]
     if chance.random() < FLAKY_SHARE:
         drawn.append(Fault(1.0, "flaky", seconds=round(lasts, 3)))
     faults = tuple(sorted(drawn, key=lambda fault: fault.at))
@@ -335,7 +348,7 @@ def draw_plan(seed: int, nodes: int = 0, load: float = 1.0) -> Plan:
         clients,
         faults,
         total,
-        int(load * OPERATIONS_MIN),
+        int(size.load * OPERATIONS_MIN),
         nodes,
         chance.choice(LEVELS),
         freed_max,
@@ -343,16 +356,16 @@ def draw_plan(seed: int, nodes: int = 0, load: float = 1.0) -> Plan:
         neighbour,
         upgrades=chance.random() < UPGRADED_SHARE,
     )
-    if chance.random() < SIEGE_SHARE and load == 1:
+    if chance.random() < SIEGE_SHARE and size == FULL:
         plan = _with_siege(plan)
     elif chance.random() < ROBBED_AGENT_SHARE:
         plan = with_robbed_agent(plan, chance.choice(("steal_now", "force_now")))
     plan = replace(plan, steps_max=chance.choice(STEPS_MAX[:2] if neighbour else STEPS_MAX))
     recipes = random.Random(f"{seed}/recipes")
     if seed >= RECIPES_FROM and recipes.random() < RECIPES_SHARE:
-        plan = _with_recipes(plan, recipes, lasts, ttls, load)
+        plan = _with_recipes(plan, recipes, lasts, ttls, size.load)
     outages = random.Random(f"{seed}/outage")
-    if seed >= OUTAGES_FROM and outages.random() < OUTAGE_SHARE and load == 1:
+    if seed >= OUTAGES_FROM and outages.random() < OUTAGE_SHARE and size == FULL:
         plan = with_outage(plan, Outage(outages.randrange(3), outages.choice(FAILURES), outages.random() < 0.5))
     moves = random.Random(f"{seed}/moves")
     if seed >= MOVES_FROM and plan.nodes > 1 and plan.outage is None and moves.random() < MOVES_SHARE:
@@ -493,9 +506,9 @@ def _step(
     )
 
 
-def draw_fault(chance: random.Random, lasts: float) -> Fault:
+def draw_fault(chance: random.Random, lasts: float, size: Size = FULL) -> Fault:
     what = chance.choices(list(FAULT_KINDS), list(FAULT_KINDS.values()))[0]
-    longest = 6.0 if what in LONG and chance.random() < 0.3 else 2.0
+    longest = size.longest_s if what in LONG and chance.random() < 0.3 else 2.0
     return Fault(
         round(1.0 + chance.random() * lasts, 3),
         what,

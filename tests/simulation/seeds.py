@@ -8,15 +8,15 @@ from dataclasses import replace
 
 from holdfast.protocol.layout import REPLICA_COUNTS
 from holdfast.protocol.levels import NEWEST
-from tests.simulation.plan import Ambush, Change, Plan, draw_fault, draw_plan
+from tests.simulation.plan import Ambush, Change, Plan, Size, draw_fault, draw_plan
 
 CHANGES_FROM = 36_000
 """The first seed in which the cluster changes. From there on, it changes in every even seed."""
-LOAD = 0.3
-"""The fraction of the usual calls that such a run makes. Its time goes into the changes instead."""
-CHANGES_S = (1.0, 7.0)
+SMALL = Size(load=0.2, faults=(5, 7), faults_s=(3.0, 5.0), longest_s=2.0)
+"""The size of such a run. A change takes less than a second, so many short runs find more than a few long ones."""
+CHANGES_S = (0.8, 5.0)
 """The range of times at which changes begin."""
-NODES = (3, 3, 3, 4, 5, 5)
+NODES = (3, 3, 3, 4, 5)
 OLDER_SHARE = 0.4
 """The fraction of clusters that keep the level that was drawn. An older one changes only after its upgrade."""
 
@@ -54,14 +54,15 @@ def make_plan(seed: int) -> Plan:
     if not has_changes(seed):
         return draw_plan(seed)
     chance = random.Random(f"{seed}/changes")
-    plan = draw_plan(seed, chance.choice(NODES), LOAD)
+    plan = draw_plan(seed, chance.choice(NODES), SMALL)
     sizes = [count for count in REPLICA_COUNTS if count <= plan.nodes]
     replicas = chance.choice(sizes)
     level = plan.level if chance.random() < OLDER_SHARE else NEWEST
     # A corrupted disk may have the only replica of a group, which nothing could replace.
     faults = [replace(fault, what="slow_sync") if fault.what == "rot" else fault for fault in plan.faults]
     faults += [
-        replace(draw_fault(chance, CHANGES_S[1]), what=chance.choice(CHANGE_FAULTS)) for _ in range(chance.randrange(3))
+        replace(draw_fault(chance, CHANGES_S[1] - 1, SMALL), what=chance.choice(CHANGE_FAULTS))
+        for _ in range(chance.randrange(3))
     ]
     return replace(
         plan,
@@ -71,7 +72,7 @@ def make_plan(seed: int) -> Plan:
         meta_replicas=chance.choice((0, *range(1, plan.nodes + 1))),
         replicas=replicas,
         changes=_changes(chance, sizes, replicas),
-        ambushes=tuple(_ambush(chance) for _ in range(chance.randint(1, 4))),
+        ambushes=tuple(_ambush(chance) for _ in range(chance.randint(2, 5))),
     )
 
 
@@ -82,7 +83,7 @@ def _changes(chance: random.Random, sizes: list[int], replicas: int) -> tuple[Ch
     while at < CHANGES_S[1]:
         replicas = chance.choice([count for count in sizes if count != replicas])
         changes.append(Change(round(at, 3), "set_replicas", replicas))
-        at += chance.choice((0.1, 1.0, 4.0, 6.0)) * chance.random()
+        at += chance.choice((0.1, 1.0, 3.0, 5.0)) * chance.random()
     return tuple(changes)
 
 
