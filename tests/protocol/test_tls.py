@@ -106,6 +106,17 @@ async def test_server_with_wrong_name_fails_verification(made: Path) -> None:
         assert server.accepted.empty()
 
 
+async def test_any_of_several_names_is_accepted_and_the_first_mismatch_is_reported(made: Path) -> None:
+    async with listening(Certificates(files(made, "node-2"))) as server:
+        certificates = Certificates(files(made, "router"))
+        first, second, third = (node_name(node, CLUSTER) for node in (1, 2, 3))
+        connection, _, closed = await dial(server.address, certificates.toward(first, second))
+        assert not closed.is_set()
+        connection.abort()
+        with pytest.raises(ssl.SSLCertVerificationError, match=first):
+            await dial(server.address, certificates.toward(first, third))
+
+
 async def test_client_with_missing_or_foreign_certificate_is_rejected_and_reported(made: Path, tmp_path: Path) -> None:
     foreign = tmp_path / "foreign"
     make_certificates(foreign, CLUSTER, [2])

@@ -1,7 +1,7 @@
 """TLS contexts for servers and clients, loaded from PEM files and reloaded when the files change.
 
 A reload affects only new connections. Servers identify each other by reserved names in their certificates:
-``node-N.CLUSTER.holdfast`` and ``router.CLUSTER.holdfast``.
+``node-N.CLUSTER.holdfast`` for one node, ``node.CLUSTER.holdfast`` for any node, and ``router.CLUSTER.holdfast``.
 """
 
 from __future__ import annotations
@@ -31,8 +31,13 @@ log = logging.getLogger("holdfast")
 
 
 def node_name(node: int, cluster: str) -> str:
-    """Return the DNS name that a node's certificate must contain."""
+    """Return the DNS name of one node."""
     return f"node-{node}.{cluster}.holdfast"
+
+
+def any_node_name(cluster: str) -> str:
+    """Return the DNS name that is accepted for any node. A newcomer needs it, because it has no number yet."""
+    return f"node.{cluster}.holdfast"
 
 
 def router_name(cluster: str) -> str:
@@ -255,9 +260,25 @@ class Certificates(Reloading):
             found[self.files.authority] = found.get(self.files.authority, ()) + self.material.authorities
         return found
 
-    def toward(self, name: str) -> LinkTls | None:
-        """Return the TLS settings for connecting to the server ``name``, or None if no CA is configured."""
-        return LinkTls(self.dialling, name) if self.dialling is not None else None
+    def toward(self, name: str, *others: str) -> LinkTls | None:
+        """Return the TLS settings for connecting to a server with one of these names, or None without a CA."""
+        return LinkTls(self.dialling, name, others) if self.dialling is not None else None
+
+    def toward_node(self, node: int, cluster: str, *, joined: bool = False) -> LinkTls | None:
+        """Return the TLS settings for connecting to one node.
+
+        ``joined`` says that the node is not in the formation, and so probably has only the shared name.
+        """
+        if joined:
+            return self.toward_any_node(cluster, [node])
+        return self.toward(node_name(node, cluster), any_node_name(cluster))
+
+    def toward_any_node(self, cluster: str, nodes: Sequence[int] = ()) -> LinkTls | None:
+        """Return the TLS settings for connecting to an unknown node.
+
+        The certificates of earlier releases lack the shared name, so the own names of ``nodes`` are accepted too.
+        """
+        return self.toward(any_node_name(cluster), *(node_name(node, cluster) for node in nodes))
 
 
 class Trust(Reloading):
@@ -344,6 +365,8 @@ class LinkTls:
 
     context: ssl.SSLContext
     name: str
+    others: tuple[str, ...] = ()
+    """Further acceptable names. Trying each costs another handshake."""
 
 
 async def watch_certificates(

@@ -47,7 +47,8 @@ class AddressBook:
     """The newest known address of each node, and the newest known layout.
 
     ``on_change`` is called when an address, a report or the layout has changed. It receives the nodes for which
-    :meth:`address_of` now returns another address, which may be none.
+    :meth:`address_of` now returns another address, which may be none. A node that has been removed is not among them;
+    it is merely missing from :attr:`current`.
     """
 
     def __init__(self, on_change: Callable[[list[int]], None]) -> None:
@@ -79,7 +80,7 @@ class AddressBook:
         return self._current[node]
 
     def follow(self, logged: Mapping[int, str], version: int) -> None:
-        """Adopt the addresses in a meta record, unless those of a later record are known."""
+        """Adopt the nodes of a meta record and forget all others, unless those of a later record are known."""
         self.merge(Addresses({}, dict(logged), version))
 
     def merge(self, news: Addresses) -> None:
@@ -89,6 +90,9 @@ class AddressBook:
             self.layout, is_changed = news.layout, True
         if news.logged and news.logged_version > self._logged_version:
             self._logged_version = news.logged_version
+            for node in self._logged.keys() - news.logged.keys():
+                self._forget(node)
+                is_changed = True
             for node, address in news.logged.items():
                 if address != self._logged.get(node):
                     self._logged[node], is_changed = address, True
@@ -100,6 +104,11 @@ class AddressBook:
                 self._unreported.pop(node, None)
         if is_changed:
             self._update()
+
+    def _forget(self, node: int) -> None:
+        for known in (self._logged, self._reported, self._unreported, self._current, self._first, self._previous):
+            known.pop(node, None)
+        self._start_over(node)
 
     def merge_from(self, sender: int, news: Addresses) -> None:
         """Merge the addresses from a node whose identity the caller cannot check.
@@ -145,7 +154,7 @@ class AddressBook:
 
         If another server has the node's address, the nodes may have swapped addresses, so every known one is tried.
         """
-        taken = {self._current[other] for other in connected if other != node}
+        taken = {self._current[other] for other in connected if other != node and other in self._current}
         choices = [self._current[node], self._logged[node]]
         if node in self._displaced or choices[0] in taken:
             for known in (self._previous, self._current, self._logged, self._first):

@@ -3,11 +3,16 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
+import ipaddress
 import logging
 import random
+import socket
 import ssl
 from collections.abc import Callable
+from typing import Final
 
+from holdfast.protocol.addresses import join_address, split_address
 from holdfast.protocol.errors import BadMessage, HoldfastError, WrongCluster
 from holdfast.protocol.frames import UNREADABLE, encode
 from holdfast.protocol.limits import LINK_DIAL_S, LINK_RETRY_S_MAX, LINK_RETRY_S_MIN
@@ -16,16 +21,40 @@ from holdfast.protocol.stream import Connection
 from holdfast.protocol.tls import LinkTls
 from holdfast.servers.logs import LogThrottle
 
+_NAME_MISMATCH: Final = 62
+"""OpenSSL's X509_V_ERR_HOSTNAME_MISMATCH."""
+
 log = logging.getLogger("holdfast.links")
 
 
 async def open_link(connection: Callable[[], Connection], address: str, tls: LinkTls | None) -> Connection:
     """Connect to a server and, with TLS, verify its identity. Raises ``OSError`` or ``ValueError``."""
-    host, _, port = address.rpartition(":")
+    host, port = split_address(address)
     loop = asyncio.get_running_loop()
     if tls is None:
-        return (await loop.create_connection(connection, host, int(port)))[1]
-    return (await loop.create_connection(connection, host, int(port), ssl=tls.context, server_hostname=tls.name))[1]
+        return (await loop.create_connection(connection, host, port))[1]
+    mismatches = []
+    for name in (tls.name, *tls.others):
+        try:
+            return (await loop.create_connection(connection, host, port, ssl=tls.context, server_hostname=name))[1]
+        except ssl.SSLCertVerificationError as error:
+            if getattr(error, "verify_code", None) != _NAME_MISMATCH:
+                raise
+            mismatches.append(error)
+    raise mismatches[0]
+
+
+async def resolve(address: str) -> list[str]:
+    """Return ``IP:PORT`` for every IP address of a host, such as all pods of a service. Raises ``OSError``."""
+    host, port = split_address(address)
+    with contextlib.suppress(ValueError):
+        ipaddress.ip_address(host)
+        return [address]
+    try:
+        found = await asyncio.get_running_loop().getaddrinfo(host, port, type=socket.SOCK_STREAM)
+    except UnicodeError as error:
+        raise OSError(f"{host} is not a valid host name: {error}") from None
+    return list(dict.fromkeys(join_address(str(place[0]), port) for *_, place in found))
 
 
 class Dialer:
