@@ -21,6 +21,7 @@ from typing import NamedTuple
 import msgspec
 from uhashring import HashRing
 
+from holdfast.protocol.addresses import split_address
 from holdfast.protocol.frames import UNREADABLE
 from holdfast.protocol.keys import DIGEST_BYTES, SALT_BYTES, new_key
 from holdfast.protocol.layout import REPLICA_COUNTS, meta_replicas
@@ -42,6 +43,8 @@ VERSION_OF_LEVEL_1 = 3
 BUILT_IN_TENANT = 1
 FORMATION_FILE = "formation.json"
 IDENTITY_FILE = "identity"
+JOINED_FILE = "joined"
+"""The number, first address and identity of a node that joined later, which the formation does not list."""
 BEGUN_FILE = "begun"
 """A marker file that is created once the journal exists. If it is present, a missing journal means data loss."""
 FRESH_FILE = "fresh"
@@ -101,8 +104,8 @@ class Formation(FormationFile, frozen=True):
         if strangers:
             raise ValueError(f"slots must belong to lock groups, got groups {sorted(strangers)}")
         _check_tenants(self.tenants)
-        if not nodes.issuperset(self.replaced) or not all(self.replaced.values()):
-            raise ValueError("a replaced node is unknown or has no identity")
+        if not all(node >= 1 and identity for node, identity in self.replaced.items()):
+            raise ValueError("a replaced node has no number or no identity")
 
     def node(self, number: int) -> NodeRecord:
         """Return the record of a node, with its current identity."""
@@ -259,13 +262,21 @@ def create_directory(directory: Path) -> RealDisk:
     return RealDisk(directory)
 
 
-def fill_directory(disk: Disk, formation: Formation, node: int, *, fresh: bool = False) -> None:
-    """Write the files that a node needs for its first start into its empty data directory."""
+def fill_directory(
+    disk: Disk, formation: Formation, node: int, *, fresh: bool = False, joined: NodeRecord | None = None
+) -> None:
+    """Write the files that a node needs for its first start into its empty data directory.
+
+    ``joined`` is the record of a node that the formation does not list. The formation is written last, so a directory
+    that has one is complete.
+    """
     if fresh:
         # Write this file first, so that a partly created replacement can never start as a voting member.
         disk.write_atomic(FRESH_FILE, b"")
+    disk.write_atomic(IDENTITY_FILE, (joined or formation.node(node)).identity.encode())
+    if joined is not None:
+        disk.write_atomic(JOINED_FILE, msgspec.json.encode(joined))
     disk.write_atomic(FORMATION_FILE, _encoded(formation))
-    disk.write_atomic(IDENTITY_FILE, formation.node(node).identity.encode())
 
 
 def open_directory(directory: Path) -> RealDisk:
@@ -290,14 +301,25 @@ def load_directory(disk: Disk) -> tuple[Formation, NodeRecord]:
             f"cannot read {disk.place}/{IDENTITY_FILE}: {why}. The directory may have lost other files "
             "too: replace the node (docs/operations/recovery.md)"
         ) from None
-    for number in (record.node for record in formation.nodes):
-        record = formation.node(number)
-        if record.identity == identity:
+    records = [_joined(disk)] if disk.exists(JOINED_FILE) else [formation.node(each.node) for each in formation.nodes]
+    for record in records:
+        if record.identity == identity == formation.replaced.get(record.node, identity):
             return formation, record
     raise FormationError(
         f"{disk.place} has identity {identity}, which cluster {formation.cluster} does not know: it belongs to another "
         "cluster, or was replaced"
     )
+
+
+def _joined(disk: Disk) -> NodeRecord:
+    try:
+        record = msgspec.json.decode(disk.read(JOINED_FILE), type=NodeRecord)
+        split_address(record.address)
+    except (OSError, DiskError, ValueError, *UNREADABLE) as error:
+        raise FormationError(
+            f"cannot read {disk.place}/{JOINED_FILE}: {_why(error)}. Replace the node (docs/operations/recovery.md)"
+        ) from None
+    return record
 
 
 def require_journal(disk: Disk, formation: Formation, node: int, *, has_journal: bool) -> None:

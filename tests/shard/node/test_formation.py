@@ -175,7 +175,7 @@ def tenant(number: int, *keys: list[object]) -> list[object]:
         ("tenants", [tenant(0, KEY), tenant(1, KEY)], "key appears twice"),
         ("tenants", [tenant(0, [*KEY[:5], "AAAA", 0])], "invalid number or API key"),
         ("tenants", [tenant(0, [*KEY[:4], "AAAA", *KEY[5:]])], "invalid number or API key"),
-        ("replaced", {"9": "new"}, "replaced"),
+        ("replaced", {"0": "new"}, "replaced"),
     ],
 )
 def test_inconsistent_formation_is_rejected(tmp_path: Path, field: str, value: object, words: str) -> None:
