@@ -19,6 +19,7 @@ from .mutant import Apply, Mutant, Promise, Selection, patch
 _CHANGES = Selection(("tests/shard/raft/test_membership.py",))
 _LEARNERS = Selection(("tests/shard/raft/test_learners.py",))
 _DELETIONS = Selection(("tests/shard/raft/test_deleted_replicas.py",))
+_SIMULATED = Selection(("tests/simulation/test_changes.py",))
 
 
 def _counts_a_learner(self: Replication, peer: int, index: int, now: float) -> None:
@@ -75,8 +76,8 @@ def _always(owner: type, name: str, result: object) -> Apply:
     return patch(owner, name, lambda *_: result)
 
 
-def _mutant(name: str, breaks: Promise, apply: Apply, tests: Selection) -> Mutant:
-    return Mutant(f"voters: {name}", breaks, apply, (tests,))
+def _mutant(name: str, breaks: Promise, apply: Apply, *tests: Selection) -> Mutant:
+    return Mutant(f"voters: {name}", breaks, apply, tests)
 
 
 MUTANTS = (
@@ -109,14 +110,16 @@ MUTANTS = (
     _mutant(
         "a sole one waits for learners", Promise.ANSWERED, patch(Replica, "synced", _waits_for_the_learner), _LEARNERS,
     ),
-    _mutant("a learner counts", Promise.KEPT, patch(Replication, "acknowledged", _counts_a_learner), _LEARNERS),
+    _mutant(
+        "a learner counts", Promise.KEPT, patch(Replication, "acknowledged", _counts_a_learner), _SIMULATED, _LEARNERS,
+    ),
     _mutant(
         "a learner makes a needed one spare", Promise.ANSWERED,
         patch(Replication, "_majority_has", _lets_a_learner_spare_a_voter), _LEARNERS,
     ),
     _mutant(
         "a learner campaigns", Promise.ELECTED,
-        patch(Elections, "may_campaign", lambda self: self._replica.may_vote), _LEARNERS,
+        patch(Elections, "may_campaign", lambda self: self._replica.may_vote), _SIMULATED, _LEARNERS,
     ),
     _mutant(
         "no entries are kept for a learner", Promise.ANSWERED,
@@ -133,7 +136,7 @@ MUTANTS = (
     ),
     _mutant(
         "a deleted one forgets its term and vote", Promise.ELECTED, patch(Journal, "stored", _forgets_term_and_vote),
-        _DELETIONS,
+        _SIMULATED, _DELETIONS,
     ),
     _mutant(
         "a deleted one returns to the genesis", Promise.KEPT, patch(Replica, "__init__", _returns_to_the_genesis),

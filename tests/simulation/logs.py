@@ -174,7 +174,7 @@ class Logs:
     def _watch_replica(self, engine: EngineLoop, replica: Replica) -> None:
         service, state = engine.services[replica.group], engine.machines[replica.group]
         service._propose = partial(self._propose, service._propose)
-        replica.engine._owner = _Owner(replica, self.membership)
+        replica.engine._owner = replica.engine._transport._owner = _Owner(replica, self.membership)
         replica.log.on_truncate = partial(self._truncated, replica.log, replica.log.on_truncate)
         watched = _Machine(state, partial(self._apply, replica, state), self._world.count)
         replica.applier._machine = replica.compaction._machine = watched

@@ -28,11 +28,20 @@ def _check(*changes: Change, reaches: tuple[str, ...] = (), faults: tuple[Fault,
     return verdict.counts
 
 
-def test_group_grows_from_one_replica_and_shrinks_again_without_an_error() -> None:
-    counts = _check(
-        _replicas(1.0, 3), _replicas(2.5, 1), replicas=1, reaches=("sole voter got a partner", "replica deleted")
-    )
+def test_group_grows_shrinks_and_grows_again_without_an_error() -> None:
+    changes = (_replicas(1.0, 3), _replicas(1.8, 1), _replicas(2.3, 3))
+    counts = _check(*changes, replicas=1, reaches=("sole voter got a partner", "replica deleted and created again"))
     assert [what for what in counts if what.startswith("outcome")] == []
+
+
+def test_learners_wait_for_a_sole_voter_that_restarts() -> None:
+    ambush = Ambush("learner has state", "leader", "kill_node", seconds=0.3)
+    _check(_replicas(1.0, 3), replicas=1, ambushes=(ambush,), reaches=("ambush: learner has state",))
+
+
+def test_learners_do_not_stand_in_for_slow_voters() -> None:
+    faults = tuple(Fault(0.9, "slow_sync", node, seconds=2.0, amount=1.0) for node in (0, 2))
+    _check(_replicas(1.0, 5), nodes=5, replicas=3, faults=faults)
 
 
 @pytest.mark.long
@@ -53,9 +62,9 @@ def test_older_cluster_changes_only_after_its_upgrade(level: int) -> None:
     _check(_replicas(0.5, 3), replicas=1, meta_replicas=1, level=level, reaches=("voters of the meta group changed",))
 
 
-@pytest.mark.long
-@pytest.mark.parametrize("amount", [0.1, 0.7, 0.9], ids=["older", "damaged", "lost"])
+@pytest.mark.parametrize("amount", [0.1, *(pytest.param(amount, marks=pytest.mark.long) for amount in (0.7, 0.9))])
 def test_new_voter_keeps_its_replica_without_its_members_file(amount: float) -> None:
+    """The amounts stand for an older, a damaged and a lost file."""
     faults = tuple(Fault(0.9, "lose_members", node, 6, seconds=2.0, amount=amount) for node in (1, 2))
     counts = _check(_replicas(1.0, 3), replicas=1, meta_replicas=1, faults=faults)
     assert not counts["state: replica deleted"]
