@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterable, Iterator
 import msgspec
 
 from holdfast_shard.raft import Applied, MultiRaftHost, NotLeader, Proposal, Replica, ReplicaConfig, Role
-from holdfast_shard.raft.journal import Journal
+from holdfast_shard.raft.journal import SEGMENT_BYTES, Journal
 from holdfast_shard.raft.snapshots import SnapshotStore
 from tests.simulation.disk import SimDisk
 
@@ -78,6 +78,8 @@ class Cluster:
     `groups` maps each group to the node numbers of its first voters. `spare` further nodes start without a replica.
     """
 
+    segment_bytes = SEGMENT_BYTES
+
     def __init__(
         self,
         size: int = 3,
@@ -122,7 +124,7 @@ class Cluster:
     def start(self, number: int, *, machine: Recorder | None = None, fresh: bool = False) -> Node:
         node = self.nodes[number]
         assert not node.alive
-        node.journal, recovered = Journal.open(node.disk)
+        node.journal, recovered = Journal.open(node.disk, segment_bytes=self.segment_bytes)
         first = {group for group, numbers in self.groups.items() if number in numbers}
         started = sorted(first | node.wanted | set(recovered))
         node.machines = {group: machine or Recorder() for group in started}

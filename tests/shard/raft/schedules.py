@@ -21,9 +21,13 @@ SMALL = ReplicaConfig(
 class Schedule:
     """Runs random steps on a cluster, records the acknowledged entries, and checks that none of them is lost."""
 
-    def __init__(self, seed: int, *, size: int = 3, groups: dict[int, list[int]] | None = None) -> None:
+    cluster_type = Cluster
+    pauses_s: tuple[float, ...] = (0.001, 0.003, 0.01, 0.05, 0.3, 1.0)
+    """The times that may pass between two steps."""
+
+    def __init__(self, seed: int, *, size: int = 3, groups: dict[int, list[int]] | None = None, spare: int = 0) -> None:
         self.rng = random.Random(seed)
-        self.cluster = Cluster(size, groups=groups, seed=seed, config=SMALL)
+        self.cluster = self.cluster_type(size, groups=groups, spare=spare, seed=seed, config=SMALL)
         self.pending: list[tuple[int, int, int, int, bytes]] = []
         """The unacknowledged proposals, as (node, group, index, term, payload)."""
         self.acknowledged: list[tuple[int, int, int, bytes]] = []
@@ -33,7 +37,7 @@ class Schedule:
     def run(self, steps: int) -> None:
         for _ in range(steps):
             self.step()
-            self.cluster.run(self.rng.choice([0.001, 0.003, 0.01, 0.05, 0.3, 1.0]))
+            self.cluster.run(self.rng.choice(self.pauses_s))
             self.collect()
         self.recover()
 
@@ -104,7 +108,7 @@ class Schedule:
                 self.acknowledged.append((group, index, term, payload))
         self.pending = [p for p in self.pending if p[:4] not in done]
 
-    def recover(self) -> None:
+    def end_faults(self) -> None:
         cluster = self.cluster
         cluster.loss = cluster.repeat = cluster.jitter_s = 0.0
         for node in cluster.nodes.values():
@@ -114,6 +118,10 @@ class Schedule:
                 cluster.start(node.number)
         cluster.heal()
         cluster.run(5.0)
+
+    def recover(self) -> None:
+        cluster = self.cluster
+        self.end_faults()
         for group in cluster.groups:
             cluster.put(b"last", group, limit_s=30.0)
             cluster.settle(group, limit_s=60.0)
@@ -124,7 +132,7 @@ class Schedule:
         cluster = self.cluster
         for group, index, term, payload in self.acknowledged:
             assert cluster.history[group][index] == (term, payload), f"acknowledged entry {index} was lost"
-        for group, members in cluster.groups.items():
-            states = [cluster.machine(number, group).rows for number in members]
+        for group in cluster.groups:
+            states = [node.machines[group].rows for node in cluster.alive() if group in node.machines]
             assert all(state == states[0] for state in states), "replicas differ"
             assert {i: (t, p) for i, t, p in states[0]} == cluster.history[group]
