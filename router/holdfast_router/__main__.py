@@ -43,12 +43,14 @@ def _arguments() -> argparse.ArgumentParser:
 
 async def _run(options: argparse.Namespace, tls: _Tls) -> None:
     formation = read_formation(options.formation)
+    join = options.join.split(",") if options.join else []
     if tls.nodes is None:
-        for node in formation.nodes:
-            require_plaintext(node.address, allowed=options.plaintext)
+        for address in (*join, *(node.address for node in formation.nodes)):
+            require_plaintext(address, allowed=options.plaintext)
     router = Router(
         formation,
         tls.nodes,
+        join=join,
         meta_silence_s=options.meta_silence,
         redis_url=options.redis_url,
         trace_ratio=standard_ratio() if options.trace_ratio is None else options.trace_ratio,

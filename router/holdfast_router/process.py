@@ -7,7 +7,7 @@ import logging
 import os
 import secrets
 import signal
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -36,6 +36,7 @@ from .deadlocks.detector import CURRENT_TEXT, DETECTED_TEXT, Deadlocks
 from .dispatch.groups import Groups
 from .dispatch.nodes import NodeConnections
 from .dispatch.records import Outcome
+from .dispatch.seeker import Seeker
 from .grpc import GrpcServer
 from .http.server import HttpServer
 from .meta.client import InternalClient
@@ -73,6 +74,7 @@ class Router:
         formation: FormationFile,
         tls: Certificates | None = None,
         *,
+        join: Sequence[str] = (),
         meta_silence_s: float = META_SILENCE_S,
         draw: Callable[[int], bytes] = secrets.token_bytes,
         redis_url: str = "",
@@ -85,6 +87,7 @@ class Router:
         Args:
             formation: The cluster's id, secret and node addresses.
             tls: The certificates for connections to nodes.
+            join: Further addresses of nodes, in case those in the formation are out of date.
             meta_silence_s: How long the router keeps accepting new work without a message from the meta group.
             draw: Returns the given number of random bytes.
             redis_url: The Redis server through which routers share rate limits. Without Redis, they share them
@@ -157,6 +160,7 @@ class Router:
         self._shape: Shape = Shape(self.directory, self._node_connections, self._groups, self._status.whole)
         self._listener = self._sdks(formation)
         self._node_connections.keep({record.node: record.address for record in formation.nodes})
+        self._seeker = Seeker(formation, join, tls, self._node_connections, lambda: not self.directory.is_fresh)
         self.operations = Operations(
             self._listener,
             formation.secret,
@@ -226,8 +230,7 @@ class Router:
 
     def _links(self, formation: FormationFile, tls: Certificates | None) -> NodeConnections:
         return NodeConnections(
-            formation.cluster,
-            formation.secret,
+            formation,
             self.peers,
             tls=tls,
             on_up=self._on_node_up,
@@ -340,6 +343,7 @@ class Router:
         self._watches.close()
         self._routes.close()
         self.peers.close()
+        await self._seeker.close()
         await self._node_connections.close()
         self._groups.close()
         self._watchdog.close()

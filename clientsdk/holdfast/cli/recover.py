@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Annotated, Final
 
 import typer
 
-from holdfast.protocol.addresses import is_loopback, join_address, split_address, typed_address
+from holdfast.protocol.addresses import is_loopback, split_address, typed_addresses
 from holdfast.protocol.changes import CHANGE_ID_BYTES, Action, Change, CreateKey, Note, RotateKey
 from holdfast.protocol.errors import Code, Unavailable
 from holdfast.protocol.keys import new_key
@@ -80,7 +80,7 @@ def _path(option: str, text: str) -> Path:
 
 def _addresses(text: str) -> list[str]:
     try:
-        return [join_address(*typed_address(each)) for each in text.split(",")]
+        return typed_addresses(text)
     except ValueError as error:
         raise typer.BadParameter(str(error), param_hint="--join") from None
 

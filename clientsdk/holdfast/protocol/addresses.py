@@ -69,6 +69,11 @@ def typed_address(text: str, *, port_min: int = 1, port_default: int | None = No
         raise ValueError(f"{quoted(text)} is not HOST:PORT: {error}") from None
 
 
+def typed_addresses(text: str) -> list[str]:
+    """Parse ``HOST:PORT,...`` into addresses in their normal form."""
+    return [join_address(*typed_address(each)) for each in text.split(",")]
+
+
 def typed_origin(text: str) -> str:
     """Parse a web origin, and return it as a browser sends it in the Origin header. ``*`` and ``null`` are kept."""
     origin = cleaned(text)

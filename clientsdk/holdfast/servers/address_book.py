@@ -173,10 +173,14 @@ class AddressBook:
 
         ``learn`` receives the addresses in it. Raises :class:`WrongCluster` if another node sent it.
         """
+        self.met(address, welcome, learn)
+        if welcome.node != node:
+            raise WrongCluster(f"node {welcome.node} is listening at this address")
+        self._start_over(node)
+
+    def met(self, address: str, welcome: Welcome, learn: Callable[[Addresses], None]) -> None:
+        """Process the WELCOME of whichever node of this cluster is at ``address``. ``learn`` receives its addresses."""
         if welcome.members:
             learn(decode_addresses(welcome.members))
         else:
             self.met_earlier_release(welcome.node, address)
-        if welcome.node != node:
-            raise WrongCluster(f"node {welcome.node} is listening at this address")
-        self._start_over(node)

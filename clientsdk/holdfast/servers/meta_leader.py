@@ -6,72 +6,32 @@ import asyncio
 import ssl
 from collections.abc import Sequence
 from contextlib import closing
+from itertools import chain
 from typing import Final
 
 import msgspec
 
 from holdfast.protocol.addresses import is_loopback, split_address
 from holdfast.protocol.changes import Change, Changed
-from holdfast.protocol.errors import Forbidden, HoldfastError, Unauthenticated, Unavailable, WrongCluster
-from holdfast.protocol.frames import UNREADABLE, Kind, OperationBatch, Options, Stamped, decode_answer_list, encode
-from holdfast.protocol.levels import KNOWN
-from holdfast.protocol.limits import PROTOCOL_VERSION
+from holdfast.protocol.errors import Forbidden, Unauthenticated, Unavailable, WrongCluster
+from holdfast.protocol.frames import Kind, OperationBatch, Options, Stamped, decode_answer_list, encode
 from holdfast.protocol.messages import (
     GroupRequestBody,
-    Hello,
     MetaRecord,
     Msg,
-    Role,
     decode_meta,
-    decode_refusal,
     decode_roles,
-    decode_welcome,
 )
-from holdfast.protocol.stream import Connection
-from holdfast.protocol.tls import Certificates, LinkTls, node_name
+from holdfast.protocol.tls import Certificates
 
 from .address_book import decode_addresses
 from .formation import FormationFile
-from .links import open_link
+from .links import resolve
+from .visits import FAILURES, Visit, visit
 
 META_GROUP: Final = 0
 ATTEMPT_S: Final = 3.0
 PAUSE_S: Final = 0.2
-_FAILURES: Final = (OSError, ValueError, HoldfastError, *UNREADABLE)
-
-
-class _Link:
-    """A connection to one node. It keeps the first message of each kind."""
-
-    def __init__(self) -> None:
-        self.bodies: dict[int, bytes] = {}
-        self._error: Exception | None = None
-        self._changed = asyncio.Event()
-        self.connection = Connection(self._on_message, self._on_closed)
-
-    def _on_message(self, connection: Connection, kind: int, group: int, request: int, body: bytes | None) -> None:
-        if kind == Msg.PING:
-            connection.send(Msg.PONG, 0, request, b"")
-        elif body is not None:
-            self.bodies.setdefault(kind, body)
-            self._changed.set()
-
-    def _on_closed(self, connection: Connection, error: Exception | None) -> None:
-        self._error = error or ConnectionResetError("the node closed the connection")
-        self._changed.set()
-
-    async def receive(self, kind: Msg) -> bytes:
-        while kind not in self.bodies:
-            if Msg.REFUSED in self.bodies:
-                raise decode_refusal(self.bodies[Msg.REFUSED]).error()
-            if self._error is not None:
-                raise self._error
-            self._changed.clear()
-            await self._changed.wait()
-        return self.bodies[kind]
-
-    def close(self) -> None:
-        self.connection.abort()
 
 
 class MetaLeader:
@@ -114,13 +74,14 @@ class MetaLeader:
                 try:
                     (answers,) = decode_answer_list(await asyncio.wait_for(link.receive(Msg.ANSWERS), ATTEMPT_S))
                     return msgspec.convert([answers.details.get(at) for at in range(count)], list[Changed])
-                except _FAILURES as error:
+                except FAILURES as error:
                     self._troubles = {link.connection.peer: error}
             await asyncio.sleep(PAUSE_S)
 
-    async def _find(self) -> _Link:
+    async def _find(self) -> Visit:
         while True:
-            links = await asyncio.gather(*map(self._try, list(self._addresses)))
+            resolved = await asyncio.gather(*map(self._resolve, list(self._addresses)))
+            links = await asyncio.gather(*map(self._try, dict.fromkeys(chain.from_iterable(resolved))))
             leaders = [link for link in links if link is not None]
             if leaders:
                 for link in leaders[1:]:
@@ -133,7 +94,14 @@ class MetaLeader:
                 raise Unavailable(f"no node responded ({self.troubles})")
             await asyncio.sleep(PAUSE_S)
 
-    async def _try(self, address: str) -> _Link | None:
+    async def _resolve(self, address: str) -> list[str]:
+        try:
+            return await asyncio.wait_for(resolve(address), ATTEMPT_S)
+        except OSError as error:
+            self._troubles[address] = error
+            return []
+
+    async def _try(self, address: str) -> Visit | None:
         """Return a connection to the node at this address if it is the leader. Otherwise, record the reason."""
         try:
             async with asyncio.timeout(ATTEMPT_S):
@@ -143,32 +111,19 @@ class MetaLeader:
                 except BaseException:
                     link.close()
                     raise
-        except _FAILURES as error:
+        except FAILURES as error:
             self._troubles[address] = error
             return None
         return link
 
-    async def _connect(self, address: str) -> _Link:
-        if self._tls is None:
-            if not self._plaintext and not is_loopback(split_address(address)[0]):
-                raise Forbidden("an address of another machine needs TLS or --plaintext")
-            return await _open(address, None)
-        # Any node may have this address, so accept the certificate of each in turn.
-        nodes = sorted(self._formation.nodes, key=lambda node: node.address != address)
-        errors = []
-        for node in nodes:
-            try:
-                return await _open(address, self._tls.toward(node_name(node.node, self._formation.cluster)))
-            except ssl.SSLCertVerificationError as error:
-                errors.append(error)
-        raise errors[0]
+    async def _connect(self, address: str) -> Visit:
+        if self._tls is None and not self._plaintext and not is_loopback(split_address(address)[0]):
+            raise Forbidden("an address of another machine needs TLS or --plaintext")
+        return await visit(self._formation, address, self._tls)
 
-    async def _greet(self, link: _Link) -> None:
-        """Sign in and learn the addresses of the other nodes. Raise :class:`Unavailable` unless the node leads."""
-        hello = Hello(PROTOCOL_VERSION, Role.ROUTER, self._formation.secret, self._formation.cluster, levels=KNOWN)
-        link.connection.send(Msg.HELLO, 0, 0, encode(hello))
-        welcome = decode_welcome(await link.receive(Msg.WELCOME))
-        roles = decode_roles(await link.receive(Msg.ROLES))
+    async def _greet(self, link: Visit) -> None:
+        """Learn the addresses of the other nodes. Raise :class:`Unavailable` unless the node leads."""
+        welcome, roles = link.welcome, decode_roles(await link.receive(Msg.ROLES))
         self._has_met_node = True
         if welcome.members:
             known = decode_addresses(welcome.members)
@@ -178,9 +133,3 @@ class MetaLeader:
             self._addresses |= dict.fromkeys(node.address for node in decode_meta(link.bodies[Msg.META]).nodes)
         if not any(role.group == META_GROUP and role.node == welcome.node and role.ready for role in roles):
             raise Unavailable(f"node {welcome.node} is not the leader")
-
-
-async def _open(address: str, tls: LinkTls | None) -> _Link:
-    link = _Link()
-    await open_link(lambda: link.connection, address, tls)
-    return link

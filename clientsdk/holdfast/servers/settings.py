@@ -20,7 +20,7 @@ from urllib.parse import unquote, urlsplit
 
 import msgspec
 
-from holdfast.protocol.addresses import SET_BY_KUBERNETES, join_address, typed_address, typed_origin
+from holdfast.protocol.addresses import SET_BY_KUBERNETES, join_address, typed_address, typed_addresses, typed_origin
 from holdfast.protocol.agent import IDLE_LOCKS, MAX_HOLD_MS_DEFAULT, MAX_HOLD_MS_MAX
 from holdfast.protocol.characters import PYTHONS
 from holdfast.protocol.durations import typed_seconds
@@ -68,6 +68,10 @@ def listening_address(text: str) -> str:
 
 def _optional_address(text: str) -> str:
     return text and listening_address(text)
+
+
+def _address_list(text: str) -> str:
+    return ",".join(typed_addresses(text))
 
 
 def _socket_path(text: str) -> Path:
@@ -223,6 +227,10 @@ SETTINGS: Final = (
         required=True,
     ),
     _file("formation", (ROUTER,), "path of the cluster's formation.json", required=True),
+    Setting(
+        "join", (ROUTER,), "addresses at which to look for nodes, if those in the formation are out of date",
+        "HOST:PORT,...", read=_address_list,
+    ),
     Setting(
         "listen", (NODE,), "address to listen on; defaults to the node's address in the formation", "HOST:PORT",
         read=listening_address,

@@ -31,8 +31,9 @@ from holdfast.protocol.messages import (
     decode_roles,
 )
 from holdfast.protocol.stream import Connection
-from holdfast.protocol.tls import Certificates, node_name
+from holdfast.protocol.tls import Certificates
 from holdfast.servers.address_book import AddressBook, decode_addresses
+from holdfast.servers.formation import FormationFile
 from holdfast.servers.links import Dialer
 
 from ..peers import Peers
@@ -45,8 +46,7 @@ class NodeConnections:
 
     def __init__(
         self,
-        cluster: str,
-        secret: str,
+        formation: FormationFile,
         peers: Peers,
         *,
         tls: Certificates | None,
@@ -61,8 +61,9 @@ class NodeConnections:
         on_events: Callable[[int, bytes], None],
         on_watched: Callable[[int, int, bytes], None],
     ) -> None:
-        self.cluster = cluster
-        self._secret = secret
+        self.cluster = formation.cluster
+        self._secret = formation.secret
+        self._formed = {record.node for record in formation.nodes}
         self._peers = peers
         self._tls = tls
         self._on_up = on_up
@@ -86,16 +87,23 @@ class NodeConnections:
         self._is_closed = False
 
     def keep(self, addresses: dict[int, str], version: int = 0) -> None:
-        """Maintain a connection to each of the given nodes, and reconnect to a node whose address has changed.
+        """Maintain a connection to exactly the given nodes, and reconnect to a node whose address has changed.
 
         ``version`` is that of the meta record with these addresses, or 0 if they come from the formation. An address
         that a node reports for itself takes precedence.
         """
         self._book.follow(addresses, version)
 
+    def met(self, address: str, welcome: Welcome) -> None:
+        """Learn about the nodes from the WELCOME that one of them has sent on another connection."""
+        self._book.met(address, welcome, partial(self._book.merge_from, welcome.node))
+
     def _redial(self, nodes: list[int]) -> None:
         if self._is_closed:
             return
+        for node in sorted(self._dialers.keys() - self._book.current.keys()):
+            log.info("a node has left the cluster", extra={"node": node})
+            self._dialers.pop(node).cancel()
         for node in nodes:
             old = self._dialers.pop(node, None)
             if old is not None:
@@ -153,8 +161,8 @@ class NodeConnections:
     def _dialer(self, node: int) -> Dialer:
         def on_welcome(connection: Connection, welcome: Welcome) -> None:
             self._book.welcomed(node, dialer.address, welcome, partial(self._book.merge_from, welcome.node))
-            if self._dialers[node] is not task:
-                connection.abort()  # the node advertises another address, which is being dialled
+            if self._dialers.get(node) is not task:
+                connection.abort()  # the node has been removed, or it advertises another address
                 return
             connection.receivers[Msg.ANSWERS] = self._on_answers
             connection.receivers[Msg.TIMES] = self._on_times
@@ -169,13 +177,13 @@ class NodeConnections:
                 self._peers.node_down(node)
                 self._on_down(node)
 
-        tls, name, identity = self._tls, node_name(node, self.cluster), self._peers.me.identity
+        tls, joined, identity = self._tls, node not in self._formed, self._peers.me.identity
         hello = Hello(PROTOCOL_VERSION, Role.ROUTER, self._secret, self.cluster, 0, identity, levels=KNOWN, to=node)
         task = self._dialers[node]
         dialer: Dialer = Dialer(
             lambda: self._book.next_attempt(node, list(self.live)),
             lambda: hello,
-            tls=lambda: tls.toward(name) if tls is not None else None,
+            tls=lambda: tls.toward_node(node, self.cluster, joined=joined) if tls is not None else None,
             on_welcome=on_welcome,
             on_message=partial(self._received, node),
             on_closed=on_closed,

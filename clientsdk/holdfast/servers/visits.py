@@ -1,0 +1,77 @@
+"""Opens a short connection, in the role of a router, to whichever node has an address."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Final
+
+from holdfast.protocol.errors import HoldfastError
+from holdfast.protocol.frames import UNREADABLE, encode
+from holdfast.protocol.levels import KNOWN
+from holdfast.protocol.limits import PROTOCOL_VERSION
+from holdfast.protocol.messages import Hello, Msg, Role, Welcome, decode_refusal, decode_welcome
+from holdfast.protocol.stream import Connection
+from holdfast.protocol.tls import Certificates, LinkTls
+
+from .formation import FormationFile
+from .links import open_link
+
+FAILURES: Final = (OSError, ValueError, HoldfastError, *UNREADABLE)
+"""The errors with which a visit can fail."""
+
+
+class Visit:
+    """A connection to one node. It keeps the first message of each kind."""
+
+    connection: Connection
+
+    def __init__(self) -> None:
+        self.bodies: dict[int, bytes] = {}
+        self._error: Exception | None = None
+        self._changed = asyncio.Event()
+
+    async def open(self, address: str, tls: LinkTls | None) -> None:
+        self.connection = await open_link(lambda: Connection(self._on_message, self._on_closed), address, tls)
+
+    def _on_message(self, connection: Connection, kind: int, group: int, request: int, body: bytes | None) -> None:
+        if kind == Msg.PING:
+            connection.send(Msg.PONG, 0, request, b"")
+        elif body is not None:
+            self.bodies.setdefault(kind, body)
+            self._changed.set()
+
+    def _on_closed(self, connection: Connection, error: Exception | None) -> None:
+        self._error = error or ConnectionResetError("the node closed the connection")
+        self._changed.set()
+
+    async def receive(self, kind: Msg) -> bytes:
+        while kind not in self.bodies:
+            if Msg.REFUSED in self.bodies:
+                raise decode_refusal(self.bodies[Msg.REFUSED]).error()
+            if self._error is not None:
+                raise self._error
+            self._changed.clear()
+            await self._changed.wait()
+        return self.bodies[kind]
+
+    @property
+    def welcome(self) -> Welcome:
+        return decode_welcome(self.bodies[Msg.WELCOME])
+
+    def close(self) -> None:
+        self.connection.abort()
+
+
+async def visit(formation: FormationFile, address: str, tls: Certificates | None) -> Visit:
+    """Connect to a node and wait for its WELCOME. The caller sets the deadline and closes the connection."""
+    likeliest_first = [node.node for node in sorted(formation.nodes, key=lambda node: node.address != address)]
+    opened = Visit()
+    await opened.open(address, tls and tls.toward_any_node(formation.cluster, likeliest_first))
+    try:
+        hello = Hello(PROTOCOL_VERSION, Role.ROUTER, formation.secret, formation.cluster, levels=KNOWN)
+        opened.connection.send(Msg.HELLO, 0, 0, encode(hello))
+        await opened.receive(Msg.WELCOME)
+    except BaseException:
+        opened.close()
+        raise
+    return opened

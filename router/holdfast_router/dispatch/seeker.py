@@ -1,0 +1,76 @@
+"""Finds the nodes through the addresses of ``--join``, when those that the router knows lead nowhere."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable, Sequence
+from contextlib import closing
+from typing import Final
+
+from holdfast.protocol.limits import LINK_DIAL_S
+from holdfast.protocol.tls import Certificates
+from holdfast.servers.formation import FormationFile
+from holdfast.servers.links import resolve
+from holdfast.servers.logs import LogThrottle
+from holdfast.servers.visits import FAILURES, visit
+
+from .nodes import NodeConnections
+
+CHECK_S: Final = 0.5
+"""The pause between two searches while the router has no connection to any node."""
+PATIENCE_S: Final = 5.0
+"""The pause while it has one. The meta group may then merely lack a leader, and a visit costs the node some work."""
+
+log = logging.getLogger("holdfast.router")
+
+
+class Seeker:
+    """Asks the nodes at some addresses for the addresses of all nodes, for as long as ``is_lost`` returns true."""
+
+    def __init__(
+        self,
+        formation: FormationFile,
+        addresses: Sequence[str],
+        tls: Certificates | None,
+        node_connections: NodeConnections,
+        is_lost: Callable[[], bool],
+    ) -> None:
+        self._formation = formation
+        self._tls = tls
+        self._node_connections = node_connections
+        self._is_lost = is_lost
+        self._log_throttle = LogThrottle()
+        self._tasks = [asyncio.create_task(self._seek(each), name=f"seek nodes at {each}") for each in addresses]
+
+    async def _seek(self, address: str) -> None:
+        while True:
+            if self._is_lost():
+                await self._search(address)
+            await asyncio.sleep(CHECK_S if self._node_connections.alone else PATIENCE_S)
+
+    async def _search(self, name: str) -> None:
+        try:
+            async with asyncio.timeout(LINK_DIAL_S):
+                addresses = await resolve(name)
+        except OSError as error:
+            self._complain(name, error)
+        else:
+            await asyncio.gather(*map(self._ask, addresses))
+
+    async def _ask(self, address: str) -> None:
+        try:
+            async with asyncio.timeout(LINK_DIAL_S):
+                with closing(await visit(self._formation, address, self._tls)) as node:
+                    self._node_connections.met(address, node.welcome)
+        except FAILURES as error:
+            self._complain(address, error)
+
+    def _complain(self, address: str, error: Exception) -> None:
+        if self._log_throttle.due((address, type(error))):
+            log.warning("found no node at a --join address", extra={"address": address, "why": str(error) or "timeout"})
+
+    async def close(self) -> None:
+        for task in self._tasks:
+            task.cancel()
+        await asyncio.gather(*self._tasks, return_exceptions=True)
