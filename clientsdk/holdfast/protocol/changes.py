@@ -108,11 +108,29 @@ class SetCluster(Struct, frozen=True, tag="cluster.set", forbid_unknown_fields=T
     """The number of replicas of each lock group: 1, 3 or 5."""
 
 
+class RemoveNode(Struct, frozen=True, tag="node.remove", forbid_unknown_fields=True):
+    """Move all replicas off a node and then forget it, or with ``cancel``, keep a node that is still leaving."""
+
+    node: int
+    cancel: bool = False
+
+
+class CreateJoinToken(Struct, frozen=True, tag="node.token", forbid_unknown_fields=True):
+    id: str
+    digest: bytes
+    expires_ms: int | None
+    """The expiry time in Unix milliseconds, or None if the token never expires."""
+
+
+class RevokeJoinToken(Struct, frozen=True, tag="node.token.revoke", forbid_unknown_fields=True):
+    id: str
+
+
 TenancyAction = (
     CreateTenant | SetTenant | SuspendTenant | ResumeTenant | DeleteTenant | CreateKey | RotateKey | RevokeKey | Note
 )
-ClusterAction = SetCluster
-"""The changes to the layout of the cluster. They require level 5 and the operator's key."""
+ClusterAction = SetCluster | RemoveNode | CreateJoinToken | RevokeJoinToken
+"""The changes to the layout of the cluster and to its join tokens. They require level 5 and the operator's key."""
 Action = TenancyAction | ClusterAction
 
 
@@ -144,7 +162,7 @@ class Changed(Struct, array_like=True, frozen=True):
     code: int = 0
     message: str = ""
     key: str = ""
-    """The id of the created API key.
+    """The id of the created API key or join token.
 
     After a retry, the router uses this id to find out whether the secret that it generated is the one that was stored.
     """

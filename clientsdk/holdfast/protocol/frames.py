@@ -58,6 +58,8 @@ class Kind(enum.IntEnum):
     """Assign an incarnation to a session's lease in this group. Later operations must include it (level 5 and up)."""
     ARRANGE = 24
     """Record the controller's changes to the layout of the cluster (meta group only, level 5 and up)."""
+    JOIN = 25
+    """Give a new node its number (meta group only, level 5 and up)."""
     GET = 32
     CHECK = 33
     LIST = 34

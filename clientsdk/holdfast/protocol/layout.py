@@ -10,7 +10,7 @@ from typing import Annotated, Final, Literal
 
 from msgspec import Meta, Struct
 
-from .cluster import Waiting
+from .cluster import JoinTokenInfo, Waiting
 from .frames import decoder
 from .messages import GroupRecord, NodeRecord
 
@@ -26,6 +26,7 @@ class NodeLayout(Struct, frozen=True):
     node: Number
     identity: str
     state: NodeState = "active"
+    """A node is ``joining`` until it has its first replicas, and ``leaving`` until no group includes it."""
 
 
 class GroupLayout(Struct, frozen=True):
@@ -64,6 +65,8 @@ class Layout(Struct, frozen=True):
     nodes: tuple[NodeLayout, ...]
     groups: tuple[GroupLayout, ...]
     """All groups in ascending order, beginning with the meta group."""
+    last_node: Number = 0
+    """The highest number that a node has ever had. No number is given twice."""
 
     @property
     def staying(self) -> list[int]:
@@ -72,6 +75,13 @@ class Layout(Struct, frozen=True):
 
     def node(self, number: int) -> NodeLayout | None:
         return next((each for each in self.nodes if each.node == number), None)
+
+    def node_with(self, identity: str) -> NodeLayout | None:
+        return next((each for each in self.nodes if each.identity == identity), None)
+
+    def is_removed(self, node: int) -> bool:
+        """Return whether the node has left the cluster. A higher number may belong to a node that has just joined."""
+        return 0 < node <= self.last_node and self.node(node) is None
 
     def group(self, number: int) -> GroupLayout | None:
         return next((each for each in self.groups if each.group == number), None)
@@ -94,6 +104,7 @@ def genesis_layout(nodes: Sequence[NodeRecord], groups: Sequence[GroupRecord]) -
         max((len(each.members) for each in ordered[1:]), default=1),
         tuple(NodeLayout(each.node, each.identity) for each in nodes),
         tuple(GroupLayout(each.group, tuple(sorted(each.members))) for each in ordered),
+        max((each.node for each in nodes), default=0),
     )
 
 
@@ -111,10 +122,12 @@ class ControllerView(Struct, frozen=True):
     leaders: dict[int, int]
     """The leader of each group that has one."""
     waiting: tuple[Waiting, ...]
-    """One item for each group whose replicas are not as wanted."""
+    """One item for each group whose voters are not as wanted, and one with group 0 for each node that is joining."""
     settled: bool
     """Whether nothing remains to be changed."""
     warnings: tuple[str, ...] = ()
+    join_tokens: tuple[JoinTokenInfo, ...] = ()
+    """The join tokens, some of which may have expired."""
 
 
 decode_layout: Final = decoder(Layout)

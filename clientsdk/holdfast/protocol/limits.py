@@ -243,3 +243,8 @@ TRACES_PER_SECOND: Final = 10
 """The default limit on traced calls per second, for one client and for one tenant in a router or an agent."""
 TRACE_BURST_S: Final = 10.0
 """The size of a burst of traces, in seconds' worth of the trace rate."""
+
+NODES_MAX: Final = 1000
+"""The number of nodes up to which new ones may join. A node that replaces another may always join."""
+JOIN_TOKENS_MAX: Final = 100
+"""The number of valid join tokens in a cluster."""

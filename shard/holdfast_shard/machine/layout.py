@@ -1,4 +1,4 @@
-"""The layout in the meta machine: the operator's changes to it, and the records of the controller (level 5 and later).
+"""The layout in the meta machine: the operator's changes, joining nodes, and the controller's records (level 5 and up).
 
 A node deletes its replica when the layout no longer includes it. The rules here ensure that a voter is never left out,
 even if the controller's commands to a group arrive late (``docs/internals/architecture.md``).
@@ -6,19 +6,30 @@ even if the controller's commands to a group arrive late (``docs/internals/archi
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from typing import Final
 
 import msgspec
 from msgspec.structs import replace
 
-from holdfast.protocol.changes import ClusterAction
-from holdfast.protocol.errors import Conflict, InvalidArgument
+from holdfast.protocol.changes import ClusterAction, CreateJoinToken, RemoveNode, RevokeJoinToken, SetCluster
+from holdfast.protocol.errors import Conflict, InvalidArgument, NotFound
 from holdfast.protocol.frames import Status, decoder
-from holdfast.protocol.layout import REPLICA_COUNTS, GroupLayout, Layout, Number, decode_layout, genesis_layout
-from holdfast.protocol.messages import GroupRecord, MetaRecord
+from holdfast.protocol.layout import (
+    REPLICA_COUNTS,
+    GroupLayout,
+    Layout,
+    NodeLayout,
+    NodeState,
+    Number,
+    decode_layout,
+    genesis_layout,
+)
+from holdfast.protocol.limits import NODES_MAX
+from holdfast.protocol.messages import GroupRecord, MetaRecord, NodeRecord
 
 from .audit import View
+from .joins import IDENTITY, Join, JoinTokens, decode_join_tokens
 
 
 class Committed(msgspec.Struct, array_like=True, frozen=True, tag=0):
@@ -37,7 +48,13 @@ class Wanted(msgspec.Struct, array_like=True, frozen=True, tag=1):
     voters: tuple[Number, ...]
 
 
-Record = Committed | Wanted
+class Joined(msgspec.Struct, array_like=True, frozen=True, tag=2):
+    """The record that a joining node is up, and votes in all groups that want it."""
+
+    node: Number
+
+
+Record = Committed | Wanted | Joined
 
 
 class Arrangement(msgspec.Struct, array_like=True, frozen=True):
@@ -51,36 +68,110 @@ decode_arrangement: Final = decoder(Arrangement)
 
 
 class LayoutState:
+    """The layout and the join tokens. A method that changes the layout gives it the ``version`` that it receives."""
+
     def __init__(self, record: MetaRecord) -> None:
         self.current = genesis_layout(record.nodes, record.groups)
+        self.tokens = JoinTokens()
 
-    def change(self, action: ClusterAction, version: int) -> tuple[str, View, View]:
-        """Apply an operator's change. Return the target of its audit record, and the values before and after.
+    # The operator's changes.
 
-        If the layout changes, it gets this ``version``. Raises :class:`HoldfastError` if the change is rejected.
+    def change(self, action: ClusterAction, version: int, now_ms: int) -> tuple[str, View, View]:
+        """Apply a change. Return the target of its audit record, and the values before and after it.
+
+        The values differ if anything has changed. Raises :class:`HoldfastError` if the change is rejected.
         """
+        match action:
+            case SetCluster():
+                return "cluster", *self._set(action, version)
+            case RemoveNode():
+                return f"node {action.node}", *self._remove(action, version)
+            case CreateJoinToken():
+                return f"token {action.id}", {}, self.tokens.create(action, now_ms)
+            case RevokeJoinToken():
+                return f"token {action.id}", self.tokens.revoke(action.id), {}
+
+    def _set(self, action: SetCluster, version: int) -> tuple[View, View]:
         layout = self.current
         if action.replicas is None:
-            return "cluster", {}, {}
+            return {}, {}
         if action.replicas not in REPLICA_COUNTS:
             raise InvalidArgument(f"replicas must be 1, 3 or 5, got {action.replicas}")
         nodes = len(layout.staying)
         if action.replicas > nodes:
+            leaving = "" if nodes == len(layout.nodes) else " that are not leaving"
             raise Conflict(
-                f"{action.replicas} replicas need at least {action.replicas} nodes, but the cluster has {nodes}: "
-                f"add {action.replicas - nodes} more first"
+                f"{action.replicas} replicas need at least {action.replicas} nodes, but the cluster has {nodes}"
+                f"{leaving}: add {action.replicas - nodes} more first"
             )
         self._adopt(replace(layout, replicas=action.replicas), version)
-        return "cluster", {"replicas": layout.replicas}, {"replicas": action.replicas}
+        return {"replicas": layout.replicas}, {"replicas": action.replicas}
+
+    def _remove(self, action: RemoveNode, version: int) -> tuple[View, View]:
+        layout, number = self.current, action.node
+        node = layout.node(number)
+        if node is None and not layout.is_removed(number):
+            raise NotFound(f"there is no node {number}: 'holdfast cluster show' lists the nodes")
+        if node is None and action.cancel:
+            raise Conflict(f"node {number} has already been removed: erase its data directory and let it join again")
+        if node is None or (node.state == "leaving") != action.cancel:
+            return {}, {}
+        if action.cancel:
+            self._adopt(_kept(layout, number), version)
+            return {"state": "leaving"}, {"state": "active"}
+        if len(layout.staying) <= layout.replicas:
+            lower = ", or lower the number with 'holdfast cluster set --replicas'" if layout.replicas > 1 else ""
+            raise Conflict(
+                f"without node {number}, the cluster would have fewer nodes ({len(layout.staying) - 1}) than replicas "
+                f"({layout.replicas}): let another node join first{lower}"
+            )
+        self._adopt(_with_state(layout, {number}, "leaving"), version)
+        return {"state": node.state}, {"state": "leaving"}
+
+    # Joining.
+
+    def check_join(self, join: Join, nodes: Sequence[NodeRecord]) -> list[int]:
+        """Return the nodes that the new node replaces, or raise :class:`HoldfastError` if it may not join.
+
+        ``nodes`` are those of the cluster record. A node that already has a number needs a valid token too, because
+        identities are not secret.
+        """
+        self.tokens.check(join)
+        if IDENTITY.fullmatch(join.identity) is None:
+            raise InvalidArgument("a node's identity must be 1 to 64 letters, digits and hyphens")
+        if self.current.node_with(join.identity) is not None:
+            return []
+        owners = [each.node for each in nodes if each.address == join.address]
+        staying = [node for node in owners if node in self.current.staying]
+        for node in staying:
+            if node not in join.down:
+                raise Conflict(
+                    f"node {node} is running at {join.address}: advertise another address, or stop that node to "
+                    "replace it"
+                )
+        if len(self.current.staying) >= NODES_MAX and not staying:
+            raise Conflict(f"the cluster already has {NODES_MAX} nodes: remove one first")
+        return staying
+
+    def join(self, identity: str, replaced: Collection[int], version: int) -> int:
+        """Add a node that has passed :meth:`check_join`, and return its number."""
+        layout = _with_state(self.current, replaced, "leaving")
+        node = NodeLayout(layout.last_node + 1, identity, "joining")
+        self._adopt(replace(layout, nodes=(*layout.nodes, node), last_node=node.node), version)
+        return node.node
+
+    # The controller's records.
 
     def arrange(self, arrangement: Arrangement, version: int) -> Status:
-        """Apply the controller's records. If the layout changes, it gets this ``version``."""
         layout = self.current
         if arrangement.planned_on != layout.version:
             return Status.STALE
         groups = {each.group: each for each in layout.groups}
         nodes, staying = {each.node for each in layout.nodes}, set(layout.staying)
         for record in arrangement.records:
+            if isinstance(record, Joined):
+                layout = _with_state(layout, staying & {record.node}, "active")
+                continue
             group = groups.get(record.group)
             if group is None or not record.voters or len(nodes.intersection(record.voters)) != len(record.voters):
                 return Status.INVALID
@@ -94,28 +185,57 @@ class LayoutState:
         return Status.OK
 
     def _adopt(self, layout: Layout, version: int) -> None:
+        """Make this the current layout, without the nodes that have finished leaving."""
+        nodes = tuple(each for each in layout.nodes if not _has_left(each, layout))
         if layout != self.current:
-            self.current = replace(layout, version=version)
+            self.current = replace(layout, version=version, nodes=nodes)
 
     def applied_to(self, record: MetaRecord) -> MetaRecord:
-        """Return the cluster record with the version and the voters of the layout."""
-        groups = tuple(GroupRecord(each.group, each.voters) for each in self.current.groups)
-        return replace(record, version=self.current.version, groups=groups)
+        """Return the cluster record with the version and the voters of the layout, and without removed nodes."""
+        layout = self.current
+        numbers = {each.node for each in layout.nodes}
+        return replace(
+            record,
+            version=layout.version,
+            nodes=tuple(each for each in record.nodes if each.node in numbers),
+            groups=tuple(GroupRecord(each.group, each.voters) for each in layout.groups),
+        )
+
+    # Snapshots.
 
     def rows(self) -> list[object]:
-        """Return the snapshot rows. There are none while the layout follows from the cluster record."""
-        return [self.current] if self.current.version else []
+        """Return the snapshot rows. There are none while the state follows from the cluster record."""
+        tokens = self.tokens.all
+        return [self.current, tokens] if self.current.version or tokens else []
 
     @classmethod
     def restored(cls, record: MetaRecord, rows: Sequence[bytes]) -> LayoutState:
         """Rebuild the state from the encoded results of :meth:`rows`. Raise ``ValueError`` if they are malformed."""
         state = cls(record)
         if rows:
-            (row,) = rows
-            state.current = decode_layout(row)
+            layout, tokens = rows
+            state.current, state.tokens = decode_layout(layout), JoinTokens(decode_join_tokens(tokens))
             if state.current.version > record.version:
                 raise ValueError("the layout is newer than the cluster record")
         return state
+
+
+def _with_state(layout: Layout, numbers: Collection[int], state: NodeState) -> Layout:
+    nodes = tuple(replace(each, state=state) if each.node in numbers else each for each in layout.nodes)
+    return replace(layout, nodes=nodes)
+
+
+def _kept(layout: Layout, node: int) -> Layout:
+    """Return the layout in which a leaving node stays, and keeps the replicas that it still has."""
+    groups = tuple(
+        replace(group, outgoing=tuple(each for each in group.outgoing if each != node)) for group in layout.groups
+    )
+    return _with_state(replace(layout, groups=groups), {node}, "active")
+
+
+def _has_left(node: NodeLayout, layout: Layout) -> bool:
+    """Return whether a removal is complete. It does not wait for the node itself, which may be gone for ever."""
+    return node.state == "leaving" and not any(group.includes(node.node) for group in layout.groups)
 
 
 def _with_voters(group: GroupLayout, config: Committed) -> GroupLayout:

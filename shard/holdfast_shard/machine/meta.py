@@ -13,8 +13,9 @@ from typing import Any, Final
 
 import msgspec
 
-from holdfast.protocol.changes import Changed, decode_audit_filter, decode_change, decode_tenancy_change
-from holdfast.protocol.errors import Code
+from holdfast.protocol.changes import AuditRecord, Changed, decode_audit_filter, decode_change, decode_tenancy_change
+from holdfast.protocol.cluster import JoinTokenInfo
+from holdfast.protocol.errors import Code, Conflict, HoldfastError, InvalidArgument
 from holdfast.protocol.frames import (
     UNREADABLE,
     Answers,
@@ -34,8 +35,9 @@ from holdfast.protocol.messages import MetaRecord, NodeRecord, decode_meta
 from holdfast.protocol.tenants import OPERATOR, Quotas
 from holdfast.protocol.usage import TENANTS_PER_READ_MAX, WITH_KEYS, decode_full_router_report, decode_router_report
 
-from .audit import ALL
+from .audit import ALL, View
 from .base import BaseMachine, ReadBudget, all_answered, whole
+from .joins import Join, decode_join
 from .key_use import KeyUse
 from .layout import LayoutState, decode_arrangement
 from .quota_shares import QuotaShares, ShareRow, decode_report, decode_share_rows
@@ -86,6 +88,11 @@ class MetaMachine(BaseMachine):
         return self._layout.current
 
     @property
+    def join_tokens(self) -> tuple[JoinTokenInfo, ...]:
+        """The join tokens, some of which may have expired."""
+        return tuple(JoinTokenInfo(each.id, each.expires_ms) for each in self._layout.tokens.all)
+
+    @property
     def record(self) -> MetaRecord:
         """The current cluster record, including the tenants. Each access builds a new one."""
         tenants = self.tenancy.tenants
@@ -134,20 +141,53 @@ class MetaMachine(BaseMachine):
                 statuses.append(self._meter(batch.options.get(at, _PLAIN).change))
             elif kind == Kind.ARRANGE and self.level >= HARDENED:
                 statuses.append(self._arrange(batch.options.get(at, _PLAIN).change))
+            elif kind == Kind.JOIN and self.level >= HARDENED:
+                statuses.append(self._join(batch.options.get(at, _PLAIN).change))
             else:
                 statuses.append(Status.INVALID)
         return Answers(bytes(statuses), [0] * len(statuses), [0] * len(statuses), details)
 
     def _announce(self, node: int, address: str) -> int:
         """Record a node's address. This is idempotent, so it needs no client or sequence number."""
-        host, _, port = address.rpartition(":")
         record = self._record
         known = {entry.node: entry for entry in record.nodes}
-        if not host or len(address) > ADDRESS_BYTES_MAX or node not in known or not self.tenancy.rules.is_port(port):
+        if node not in known or not self._is_address(address):
             return Status.INVALID
         if known[node].address != address:
             known[node] = NodeRecord(node, address, known[node].identity)
             self._record = replace(record, version=record.version + 1, nodes=tuple(known.values()))
+        return Status.OK
+
+    def _is_address(self, address: str) -> bool:
+        host, _, port = address.rpartition(":")
+        return bool(host) and len(address) <= ADDRESS_BYTES_MAX and self.tenancy.rules.is_port(port)
+
+    def check_join(self, join: Join) -> list[int]:
+        """Return the nodes that a new node would replace, or raise :class:`HoldfastError` if it may not join."""
+        if self.level < HARDENED:
+            raise Conflict(f"nodes can join only from level {HARDENED} on: run 'holdfast upgrade' first")
+        replaced = self._layout.check_join(join, self._record.nodes)
+        if not self._is_address(join.address):
+            raise InvalidArgument(f"a node's address must be HOST:PORT with at most {ADDRESS_BYTES_MAX} characters")
+        return replaced
+
+    def _join(self, encoded: bytes) -> int:
+        """Give a new node its number. The same identity keeps its number, so the operation may be repeated."""
+        try:
+            join = decode_join(encoded)
+            replaced = self.check_join(join)
+        except (*UNREADABLE, HoldfastError):
+            return Status.INVALID
+        if self.layout.node_with(join.identity) is None:
+            node = self._layout.join(join.identity, replaced, self.version + 1)
+            nodes = (*self._record.nodes, NodeRecord(node, join.address, join.identity))
+            self._record = self._layout.applied_to(replace(self._record, nodes=nodes))
+            after: View = {"address": join.address, "token": join.token_id}
+            if replaced:
+                after["replaces"] = ", ".join(map(str, replaced))
+            self.tenancy.audit.append(
+                AuditRecord(0, join.when_ms, -1, "", "", "", "", "node.join", OPERATOR, f"node {node}", {}, after)
+            )
         return Status.OK
 
     def _change(self, encoded: bytes) -> Changed:
@@ -163,6 +203,8 @@ class MetaMachine(BaseMachine):
         answer, touched = self.tenancy.change(change, version, self._layout)
         if touched:
             self._record = replace(self._record, version=version)
+            if self.layout.version == version:
+                self._record = self._layout.applied_to(self._record)
             tenant = self.tenancy.tenants.get(answer.tenant)
             if tenant is None:
                 self.quota_shares.remove(answer.tenant)

@@ -21,6 +21,7 @@ from holdfast.protocol.changes import (
     Change,
     Changed,
     ClusterAction,
+    CreateJoinToken,
     CreateKey,
     CreateTenant,
     DeleteTenant,
@@ -274,8 +275,9 @@ class Tenancy:
         home_id = self.tenants[home].id if home in self.tenants else ""
         context = _Context(change, version, self._authorize(change, number), home, home_id)
         if isinstance(action, ClusterAction):
-            self._record(context, number, *layout.change(action, version))
-            self._touched_any = layout.current.version == version
+            target, before, after = layout.change(action, version, change.when_ms)
+            self._record(context, number, target, before, after)
+            self._touched_any = before != after
             return number
         tenant = self.tenants.get(number)
         if tenant is not None and change.expected not in (0, tenant.version):
@@ -553,6 +555,6 @@ def _key_made(action: Action) -> str:
     match action:
         case CreateKey() | CreateTenant() if action.key is not None:
             return action.key.id
-        case RotateKey():
+        case RotateKey() | CreateJoinToken():
             return action.id
     return ""

@@ -95,10 +95,13 @@ class Controller:
             self._regular_at = self._now() + RESPONSE_S  # The connections open meanwhile.
             self._schedule(ROUND_S)
         elif previous is not meta.layout:
-            _log_changes(previous, meta.layout)
+            _log_groups(previous, meta.layout)
+            _log_nodes(previous, meta.layout)
             self._quick_s = QUICK_S
             if self.view is not None and not self._awaited:
                 self._schedule(0.0)
+        elif self.view is not None and self.view.layout is meta.layout and self.view.record_version != meta.version:
+            self.view = replace(self.view, record_version=meta.version, join_tokens=meta.join_tokens)
 
     def _stop(self) -> None:
         if self._timer is not None:
@@ -185,8 +188,9 @@ class Controller:
             self._quick_s = QUICK_S
         slow = tuple(sorted(self._balance.slow))
         self.view = ControllerView(
-            meta.layout, meta.version, meta.level, tuple(sorted(up)), slow, plan.leaders, waiting, settled=not waiting
-        )
+            meta.layout, meta.version, meta.level, tuple(sorted(up)), slow, plan.leaders, waiting,
+            settled=not waiting, join_tokens=meta.join_tokens,
+        )  # fmt: skip
         self._schedule(self._quick_s if waiting else 2 * ROUND_S)
         self._quick_s = min(2 * self._quick_s, 2 * ROUND_S)
 
@@ -196,7 +200,7 @@ class Controller:
                 connection.send(kind, 0, self._round, body)
 
 
-def _log_changes(before: Layout, after: Layout) -> None:
+def _log_groups(before: Layout, after: Layout) -> None:
     earlier = {each.group: each for each in before.groups}
     for group in after.groups:
         old = earlier.get(group.group, group)
@@ -206,3 +210,13 @@ def _log_changes(before: Layout, after: Layout) -> None:
             log.info("withdrawing a replica", extra={"group": group.group, "peer": node})
         if group.index != old.index:
             log.info("recorded the voters", extra={"group": group.group, "voters": list(group.voters)})
+
+
+def _log_nodes(before: Layout, after: Layout) -> None:
+    for node in before.nodes:
+        if after.is_removed(node.node):
+            log.info("a node has left the cluster", extra={"peer": node.node})
+    states = {node.node: node.state for node in before.nodes}
+    for node in after.nodes:
+        if node.state != states.get(node.node):
+            log.info("a node has a new state", extra={"peer": node.node, "state": node.state})

@@ -12,7 +12,8 @@ from collections.abc import Collection, Iterable, Mapping
 from holdfast.protocol.cluster import Waiting
 from holdfast.protocol.layout import GroupLayout, Layout
 
-from ..machine.layout import Committed, Record, Wanted
+from ..machine import META_GROUP
+from ..machine.layout import Committed, Joined, Record, Wanted
 from .control_messages import Configure, NodeReport, ReplicaReport, Transfer
 from .placement import place, wanted_size
 from .planning import find_leaders, has_caught_up, replicas_by_group
@@ -40,7 +41,7 @@ class MembershipPlan:
         self.configures: list[Configure] = []
         self.transfers: list[Transfer] = []
         self.waiting: list[Waiting] = []
-        """One item for each group whose voters are not as wanted."""
+        """One item for each group whose voters are not as wanted, and for each node that is joining."""
         self.changing: set[int] = set()
         """The groups that are adding or removing a voter."""
 
@@ -55,6 +56,18 @@ class MembershipPlan:
             obstacle = self._record(group, placement[group.group]) or self._advance(group)
             if obstacle is not None:
                 self.waiting.append(obstacle)
+        for node in self._layout.nodes:
+            if node.state == "joining":
+                self.waiting.append(self._finish_joining(node.node, placement))
+
+    def _finish_joining(self, node: int, placement: Mapping[int, set[int]]) -> Waiting:
+        """Record that a node has joined, once it votes wherever it is wanted."""
+        if node not in self._reports:
+            cure = f"start it, or run 'holdfast node remove {node}'"
+            return Waiting(META_GROUP, "node_down", f"node {node} is joining, but does not respond: {cure}")
+        if all(node in group.voters for group in self._layout.groups if node in placement[group.group]):
+            self.records.append(Joined(node))
+        return Waiting(META_GROUP, "catching_up", f"node {node} is joining")
 
     def _record(self, group: GroupLayout, wanted: set[int]) -> Waiting | None:
         """Record a newly committed list of voters or a new placement. Return None if the layout is up to date."""

@@ -9,10 +9,15 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Collection, Mapping
 from functools import partial
+from itertools import takewhile
+from typing import Final
 
 from holdfast.protocol.layout import GroupLayout, Layout, meta_replicas
 
 from ..machine import META_GROUP
+
+MOVES_MAX: Final = 16
+"""The number of changing groups up to which further replicas begin to move for evenness."""
 
 
 def wanted_size(layout: Layout, group: int) -> int:
@@ -31,11 +36,14 @@ def place(
     placement = _Placement(layout, up, down, leaders)
     for group in layout.groups:
         placement.resize(group, wanted_size(layout, group.group))
+    if all(node in up for node in layout.staying):
+        placement.even_out()
     return placement.wanted
 
 
 class _Placement:
     def __init__(self, layout: Layout, up: Collection[int], down: Collection[int], leaders: Mapping[int, int]) -> None:
+        self._groups = layout.groups
         self._staying = set(layout.staying)
         self._up = up
         self._down = down
@@ -63,6 +71,39 @@ class _Placement:
             self._drop(group, max(newcomers, key=partial(self._gain_of_dropping, group)))
         if not wanted:
             wanted.update(group.voters)
+
+    def even_out(self) -> None:
+        """Move replicas of lock groups to nodes that have at least two fewer."""
+        changing = sum(self.wanted[group.group] != set(group.voters) for group in self._groups)
+        for _ in range(MOVES_MAX - changing):
+            move = self._evening_move()
+            if move is None:
+                return
+            group, source, target = move
+            self._drop(group, source)
+            self._add(group, target)
+
+    def _evening_move(self) -> tuple[GroupLayout, int, int] | None:
+        nodes = sorted(self._staying, key=lambda node: (self._load[node], node))
+        for source in reversed(nodes):
+            for target in takewhile(partial(self._has_room, source), nodes):
+                groups = [each for each in self._groups if self._may_move(each, source, target)]
+                if groups:
+                    return min(groups, key=partial(self._cost_of_moving, source, target)), source, target
+        return None
+
+    def _has_room(self, source: int, target: int) -> bool:
+        return self._load[target] <= self._load[source] - 2
+
+    def _may_move(self, group: GroupLayout, source: int, target: int) -> bool:
+        wanted = self.wanted[group.group]
+        return group.group != META_GROUP and source in wanted and target not in wanted
+
+    def _cost_of_moving(self, source: int, target: int, group: GroupLayout) -> tuple[int, ...]:
+        """Prefer a move that needs no further copy, then a group with few changes, then one that keeps its leader."""
+        copies = (target not in group.voters) - (source not in group.voters)
+        changes = len(self.wanted[group.group].difference(group.voters))
+        return copies, changes, source == self._leaders.get(group.group)
 
     def _candidates(self, group: GroupLayout) -> list[int]:
         others = self._staying - self.wanted[group.group]

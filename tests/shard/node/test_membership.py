@@ -63,7 +63,7 @@ def test_replicas_end_up_evenly_spread(before, after):
     cluster = five_nodes(*members, replicas=after)
     assert cluster.run() == {}
     counts = Counter(node for voters in cluster.voters[1:] for node in voters)
-    assert max(counts.values()) - min(counts[node] for node in FIVE) <= 2
+    assert max(counts.values()) - min(counts[node] for node in FIVE) <= 1
 
 
 def test_group_does_not_begin_to_grow_towards_an_even_size():
