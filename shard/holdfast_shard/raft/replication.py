@@ -174,6 +174,10 @@ class Replication:
         responds = progress.heard_at > self._checked_at - self._config.election_min_s
         return responds and progress.match >= self._recent_commit
 
+    def is_preparing(self, peer: int) -> bool:
+        """Return whether `peer` is waiting for this leader to finish writing a snapshot."""
+        return self.progress[peer].state is Sending.PREPARING
+
     def catching_up_from(self) -> list[int]:
         """Return the index of each snapshot in transit, and the match index of each learner that is not being sent
         one."""

@@ -15,6 +15,8 @@ from holdfast_shard.raft.snapshot_turn import IDLE_TURN_S
 from tests.shard.raft.cluster import Cluster
 from tests.shard.raft.schedules import SMALL
 
+SLOW = ReplicaConfig(heartbeat_s=1.0, election_min_s=3.0, election_max_s=4.0)
+
 
 def chunks(message: bytes) -> list[SnapshotChunk]:
     return [part for part in decode(message).messages if isinstance(part, SnapshotChunk)]
@@ -147,8 +149,7 @@ def test_snapshot_for_a_second_learner_does_not_restart_the_transfer_to_the_firs
 
 
 def test_learner_without_progress_is_dropped_and_an_idle_one_that_has_caught_up_is_not() -> None:
-    slow = ReplicaConfig(heartbeat_s=1.0, election_min_s=3.0, election_max_s=4.0)
-    cluster = Cluster(1, spare=2, config=slow)
+    cluster = Cluster(1, spare=2, config=SLOW)
     cluster.teach(2)
     cluster.nodes[1].host.set_learners(1, [2, 3], cluster.now)
     cluster.run(LEARNER_STALL_S - 1.0)
@@ -185,3 +186,15 @@ def test_stalled_snapshot_gives_up_its_turn() -> None:
     cluster.run_until(lambda: cluster.replica(3, 2).has_state, limit_s=IDLE_TURN_S + 0.5)
     cluster.filter = None
     cluster.run_until(lambda: cluster.replica(3, 1).has_state)
+
+
+def test_learner_is_kept_while_the_leader_writes_a_snapshot_that_takes_long() -> None:
+    cluster = Cluster(1, spare=1, config=SLOW)
+    cluster.snapshot_jobs = False
+    begin_teaching(cluster, 2)
+    cluster.run(2 * LEARNER_STALL_S)
+    assert cluster.replica(1).learners == {2: False}
+    cluster.put(b"x")
+    cluster.snapshot_jobs = True
+    cluster.run_until(lambda: cluster.replica(1).learners[2])
+    assert cluster.replica(1).compaction.taken == 1
