@@ -51,12 +51,18 @@ def replicas_by_group(reports: Mapping[int, NodeReport]) -> dict[int, dict[int, 
 
 
 def find_leaders(replicas: Mapping[int, Mapping[int, ReplicaReport]]) -> dict[int, int]:
-    """Return the leader of each group that has one in the highest reported term, in order of group."""
+    """Return the newest leader of each group, in order of group, unless one of its voters is in a later term.
+
+    The terms of other replicas mean nothing. A removed voter keeps the term of its last campaign, and the leader learns
+    of that term only once the controller has made that node a learner.
+    """
     leaders = {}
     for group, of_group in sorted(replicas.items()):
-        term = max(replica.term for replica in of_group.values())
-        for node, replica in of_group.items():
-            if replica.leads and replica.term == term:
+        term, node = max(((each.term, node) for node, each in of_group.items() if each.leads), default=(0, 0))
+        if node:
+            committed = of_group[node].committed
+            voters = of_group.keys() & committed.voters if committed else of_group.keys()
+            if all(of_group[voter].term <= term for voter in voters):
                 leaders[group] = node
     return leaders
 

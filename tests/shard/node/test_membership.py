@@ -10,6 +10,7 @@ from msgspec.structs import replace
 
 from holdfast.protocol.changes import SetCluster
 from holdfast_shard.machine.layout import Wanted
+from holdfast_shard.node.control_messages import ReplicaReport
 from holdfast_shard.node.membership import MembershipPlan
 from tests.shard.node.model_cluster import ModelCluster
 
@@ -123,6 +124,19 @@ def test_group_without_a_leader_waits_and_names_the_missing_nodes():
     cluster = five_nodes((1, 2, 3), replicas=1, down=[1, 2])
     assert cluster.run() == {1: "no_leader"}
     assert cluster.plan().waiting[0].detail.endswith("but nodes 1 and 2 do not respond")
+
+
+@pytest.mark.parametrize(("node", "leaders"), [(4, {0: 1, 1: 1}), (2, {0: 1})])
+def test_only_a_voter_with_a_higher_term_shows_that_a_leader_is_deposed(node, leaders):
+    """A removed voter keeps the term of its last campaign, which the leader learns only by making it a learner."""
+    cluster = five_nodes((1, 2, 3), replicas=5)
+    until(cluster, lambda plan: plan.learners)
+    reports = cluster.reports()
+    reports[node] = replace(reports[node], replicas=(reports[node].replicas[0], ReplicaReport(1, 2, 1, 1)))
+    plan = MembershipPlan(cluster.layout, reports)
+    plan.choose()
+    assert plan.leaders == leaders
+    assert plan.learners == ({1: (4, 5)} if 1 in leaders else {})
 
 
 def test_newcomer_that_goes_down_is_withdrawn_after_an_unchanged_list():
