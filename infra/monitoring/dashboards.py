@@ -465,6 +465,12 @@ GROUP_ROWS: list[Row] = [
     ],
     "Changes",
     [
+        chart(
+            "Nodes",
+            "The nodes of the cluster. A node is active unless it is joining or leaving.",
+            "max by (state) (holdfast_controller_nodes)",
+            "{{state}}",
+        ),
         lines(
             "Voters",
             "The replicas that count towards each group's majority, and the number that lock groups should have.",

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Iterable
-from typing import Final
+from typing import Final, get_args
 
 from opentelemetry.metrics import Observation
 
-from holdfast.protocol.layout import ControllerView
+from holdfast.protocol.layout import ControllerView, NodeState
 from holdfast.servers.telemetry.metrics import Instruments, Observe, single
 
 from .controller import Controller
@@ -21,7 +21,7 @@ REASONS: Final = ("catching_up", "node_down", "no_leader")
 def create_controller_metrics(instruments: Instruments, controller: Controller, executor: StepExecutor) -> None:
     def from_view(observe: Callable[[ControllerView], Iterable[Observation]]) -> Observe:
         """Report a metric only while this node runs the controller."""
-        return lambda: () if (view := controller.view) is None else observe(view)
+        return lambda: iter(() if (view := controller.view) is None else observe(view))
 
     gauge = instruments.gauge
     gauge("node.slow", single(lambda: int(bool(executor.slow))), "Whether this node is much slower than the others")
@@ -46,8 +46,14 @@ def create_controller_metrics(instruments: Instruments, controller: Controller, 
         from_view(lambda view: [Observation(view.layout.replicas)]),
         "Number of replicas that each lock group should have",
     )
+    gauge("controller.nodes", from_view(_nodes), "Number of nodes in the cluster, by their state")
     gauge("controller.learners", from_view(_learners), "Number of nodes that should become voters of the group")
     gauge("controller.groups_waiting", from_view(_waiting), "Number of groups that are not as wanted, by the obstacle")
+
+
+def _nodes(view: ControllerView) -> Iterable[Observation]:
+    counts = Counter(each.state for each in view.layout.nodes)
+    return (Observation(counts[state], {"state": state}) for state in get_args(NodeState))
 
 
 def _learners(view: ControllerView) -> Iterable[Observation]:

@@ -408,6 +408,7 @@ def test_cluster_page_shows_what_the_controller_waits_for(served: Served, browse
     obstacle = {"group": 1, "reason": "catching_up", "detail": "node 2 at <b>far</b> is catching up"}
     status["shape"] |= {"settled": False, "waiting": [obstacle]}
     status["shape"]["groups"][1]["learners"] = [2]
+    status["shape"]["nodes"][1]["state"] = "joining"
     browser.sign_in(served.cluster.operator_key)
     with browser.answering("/console/cluster", status | Health().judge(status, 0)):
         browser.open("cluster")
@@ -419,6 +420,7 @@ def test_cluster_page_shows_what_the_controller_waits_for(served: Served, browse
         assert browser.rows("Waiting groups") == [{"Group": "Group 1", "Reason": "catching up", "Detail": detail}]
         row = browser.rows("Groups and their replicas")[1]
         assert (row["Node 2 slow"], row["Group"].endswith("1 of 1 healthy")) == ("learner", True)
+        assert [row["State"] for row in browser.rows("Servers")][:2] == ["responding", "responding, joining"]
         assert browser.violations() == []
 
 

@@ -78,7 +78,12 @@ function routerState({ up, reported, clients }, isThis) {
   return [`${number(clients)} SDK ${clients === 1 ? "connection" : "connections"}`, isThis && h("small", {}, " (this router)")];
 }
 
-function servers(nodes, routers, warnings) {
+function nodeState({ node, up }, shape) {
+  const { state } = shape.nodes.find((one) => one.node === node) ?? { state: "active" };
+  return [up ? "responding" : h("span", { class: "bad" }, "not responding"), state !== "active" && `, ${state}`];
+}
+
+function servers(shape, nodes, routers, warnings) {
   const row = (name, node, server, state) => {
     const marked = (kind, text) =>
       h("span", { class: warnings.some((one) => one.kind === kind && one.nodes.includes(node)) ? "warn" : null }, text);
@@ -99,7 +104,7 @@ function servers(nodes, routers, warnings) {
     };
   };
   const rows = [
-    ...nodes.map((one) => row(`Node ${one.node}`, one.node, one, one.up ? "responding" : h("span", { class: "bad" }, "not responding"))),
+    ...nodes.map((one) => row(`Node ${one.node}`, one.node, one, nodeState(one, shape))),
     // Findings about a router have no number, so only those about this router can be marked in the table.
     ...routers.map((one, at) => row(`Router ${one.name}`, at ? null : ROUTER, one, routerState(one, at === 0))),
   ];
@@ -148,7 +153,7 @@ export const cluster = {
       list("note warn", warnings),
       map(groups, all, troubles, warnings),
       controller(shape, all),
-      panel("Servers", servers(all, routers, warnings)),
+      panel("Servers", servers(shape, all, routers, warnings)),
       hint("Times are p50 / p99 of the latest measurements. −N means N entries behind the leader. Below each role is the digest " +
         "of the replica's state and its log index. All replicas should have the same digest at the same index."),
     ];
