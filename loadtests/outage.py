@@ -39,11 +39,11 @@ from loadtests.harness.workers import Child, RunFailed
 
 SHAPE = Shape(nodes=6, groups=4, replicas=3)
 DOOMED_GROUP = 4
-DOOMED_NODES = (5, 6)
-"""Group g is on the nodes g to g + 2, so only the doomed group loses its majority with these nodes."""
+DOOMED_NODES = (1, 6)
+"""The groups are on the nodes 1-3, 2-4, 4-6 and 5, 6, 1, so only the last loses its majority with these nodes."""
 OTHER_GROUPS = (1, 2, 3)
-UNTOUCHED_GROUPS = (1, 2)
-"""The groups without a replica on a doomed node. Group 3 may need an election when the fault begins."""
+UNTOUCHED_GROUPS = (2,)
+"""The groups without a replica on a doomed node. The others may need an election when the fault begins."""
 FAULTS = {"kill": signal.SIGKILL, "stop": signal.SIGSTOP}
 TTL_S = 6.0
 RATIO_MAX = 2.0

@@ -164,8 +164,10 @@ def new_formation(addresses: Sequence[str], groups: int, replicas: int, now_ms: 
         NodeRecord(number, address, secrets.token_hex(16)) for number, address in enumerate(addresses, start=1)
     )
     members = [GroupRecord(META_GROUP, tuple(range(1, meta_replicas(nodes) + 1)))]
-    for group in range(1, groups + 1):
-        first = (group - 1) % nodes
+    # The groups that are left after full turns are spaced out, or the controller would begin by moving replicas.
+    turns, left = divmod(groups, nodes)
+    firsts = [*range(nodes)] * turns + [at * nodes // left for at in range(left)]
+    for group, first in enumerate(firsts, start=1):
         members.append(GroupRecord(group, tuple(sorted((first + at) % nodes + 1 for at in range(replicas)))))
     tenant_key, api_key = new_key("first", KeyRole.ADMIN, "", now_ms)
     rule_key, operator_key = new_key("first", KeyRole.ADMIN, "", now_ms)
