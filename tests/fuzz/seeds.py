@@ -16,6 +16,7 @@ from holdfast.v1 import admin_pb2 as apb
 from holdfast.v1 import locks_pb2 as pb
 from holdfast_router.operations.signed_text import SESSION, Cursor, SessionKey
 from holdfast_shard.machine import LockMachine, MetaMachine, build_entry
+from holdfast_shard.machine.joins import Join
 from holdfast_shard.machine.layout import Arrangement, Committed, Wanted
 from holdfast_shard.raft import messages as peers
 from holdfast_shard.raft.journal import Journal
@@ -93,7 +94,9 @@ def seeds() -> dict[str, list[bytes]]:
     beat: list[peers.Message] = [peers.Append(1, 1, 0, 0, 0, [(1, b"x")]), peers.Beat([(1, 1, 0, 0)])]
     table = messages.SlotTable(1, b"\x01\x00")
     arrangement = Arrangement(0, (Wanted(1, (2, 3)), Committed(1, (1, 2), 5, 0), Wanted(1, (2,))))
-    arrange = frame(0, section(0, 0, [Op(Kind.ARRANGE, options=Options(change=encode(arrangement)))]))
+    bodies = {Kind.ARRANGE: arrangement, Kind.JOIN: Join("0" * 12, bytes(32), 1, "identity", "host:4", down=(1,))}
+    operations = [Op(kind, options=Options(change=encode(each))) for kind, each in bodies.items()]
+    arrange = frame(0, section(0, 0, operations))
     arranged = MetaMachine(META)
     arranged.apply(1, 1, build_entry(1, 5, [arrange]))
     good = {

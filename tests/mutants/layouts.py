@@ -5,6 +5,7 @@ from __future__ import annotations
 from msgspec.structs import replace
 
 from holdfast_shard.machine import layout
+from holdfast_shard.machine.joins import JoinTokens
 from holdfast_shard.machine.layout import Committed, LayoutState
 from holdfast_shard.node import membership
 from holdfast_shard.node.membership import MembershipPlan
@@ -14,6 +15,9 @@ from .mutant import Apply, Mutant, Promise, Selection, patch
 
 _MACHINE = Selection(("tests/shard/machine/test_layout.py",))
 _PLANNER = Selection(("tests/shard/node/test_membership.py",))
+_JOINS = Selection(("tests/shard/machine/test_joins.py",))
+_PLACEMENT = Selection(("tests/shard/node/test_placement.py",))
+_CHECK_JOIN, _JOIN = LayoutState.check_join, LayoutState.join
 _ARRANGE, _WITH_WANTED = LayoutState.arrange, layout._with_wanted
 
 
@@ -34,6 +38,15 @@ def _withdraws_at_once(group, wanted, version):
     return replace(_WITH_WANTED(group, wanted, version), withdrawing={})
 
 
+def _counts_all_as_down(self, join, nodes):
+    return _CHECK_JOIN(self, replace(join, down=tuple(each.node for each in nodes)), nodes)
+
+
+def _fills_gaps(self, *arguments):
+    self.current = replace(self.current, last_node=max(each.node for each in self.current.nodes))
+    return _JOIN(self, *arguments)
+
+
 def _mutant(name: str, apply: Apply, catcher: Selection = _PLANNER) -> Mutant:
     return Mutant(f"layout: {name}", Promise.KEPT, apply, (catcher,))
 
@@ -47,4 +60,9 @@ MUTANTS = (
     _mutant("a voter is removed before its replacement", patch(membership, "_has_surplus", lambda g, _: g.outgoing)),
     _mutant("a group waits at an even size", patch(membership, "_needed_together", lambda _: 1)),
     _mutant("an unreachable voter is kept", patch(_Placement, "_replace_unreachable", lambda *_: None)),
+    _mutant("a node joins without a valid token", patch(JoinTokens, "check", lambda *_: None), _JOINS),
+    _mutant("a newcomer replaces a node that is up", patch(LayoutState, "check_join", _counts_all_as_down), _JOINS),
+    _mutant("a node number is given twice", patch(LayoutState, "join", _fills_gaps), _JOINS),
+    _mutant("a removal ends early", patch(layout, "_has_left", lambda node, _: node.state == "leaving"), _JOINS),
+    _mutant("new nodes get no replicas", patch(_Placement, "even_out", lambda _: None), _PLACEMENT),
 )

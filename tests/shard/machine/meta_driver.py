@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from typing import Any
 
 import msgspec
@@ -12,13 +13,16 @@ from holdfast.protocol.changes import (
     AuditRecord,
     Change,
     Changed,
+    CreateJoinToken,
     CreateTenant,
 )
 from holdfast.protocol.frames import Answers, Kind, Options, Status, decode_answer_list, encode
+from holdfast.protocol.join_tokens import JoinToken, new_join_token
 from holdfast.protocol.levels import NEWEST
 from holdfast.protocol.messages import GroupRecord, MetaRecord, NodeRecord
 from holdfast.protocol.tenants import PLANS, ApiKey, KeyRole, Quotas, Tenant
 from holdfast_shard.machine import MetaMachine, build_entry
+from holdfast_shard.machine.joins import Join
 from holdfast_shard.machine.layout import Arrangement, Record
 from tests.shard.machine.driver import Op, frame, section
 from tests.support.tenants import OPERATOR_KEY, TENANT_KEY, key_of, key_text, meta_of
@@ -43,6 +47,20 @@ class Meta:
     def arrange(self, *records: Record, planned_on: int | None = None) -> int:
         version = self.machine.layout.version if planned_on is None else planned_on
         return self.write(Kind.ARRANGE, Arrangement(version, records)).statuses[0]
+
+    def token(self, expires_ms: int | None = None) -> JoinToken:
+        token = new_join_token("c")
+        assert self.make(CreateJoinToken(token.id, token.digest, expires_ms)).key == token.id
+        return token
+
+    def join(self, token: JoinToken, name: str, *, at: str = "", down: Iterable[int] = (), when_ms: int = 5_000) -> int:
+        """Let a node join and return its number. Raise the error with which the leader would refuse it."""
+        join = Join(token.id, token.digest, when_ms, name, at or f"{name}:7001", down=tuple(down))
+        before = self.state()
+        if self.write(Kind.JOIN, join).statuses[0] != Status.OK:
+            assert self.state() == before
+            self.machine.check_join(join)
+        return self.machine.layout.node_with(name).node
 
     def send(self, change: Change) -> Changed:
         answers = self.write(Kind.CHANGE, change)

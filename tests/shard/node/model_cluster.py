@@ -135,6 +135,15 @@ class ModelCluster:
             self.copy()
         return plan
 
+    def step_unreliably(self, rng, earlier):
+        """Run one round in which messages are lost, and ``earlier`` ones arrive again. Return the recent messages."""
+        fresh = self.messages(self.plan())
+        sent = earlier[-60:] + fresh
+        for deliver in [each for each in fresh if rng.random() < 0.7] + rng.choices(sent, k=min(6, len(sent))):
+            deliver()
+        self.copy()
+        return sent
+
     def run(self):
         """Run rounds until nothing changes any more. Return the reasons for which the last one waits, by group."""
         state = None

@@ -189,11 +189,7 @@ def test_cluster_settles_without_deleting_a_voter_when_messages_are_late_lost_or
             cluster.meta.make(SetCluster(rng.choice([1, 3, 5])))
         if rng.random() < 0.15:
             cluster.down = set(rng.sample(range(1, 7), rng.choice([0, 0, 1, 2])))
-        fresh = cluster.messages(cluster.plan())
-        sent = sent[-60:] + fresh
-        for deliver in [each for each in fresh if rng.random() < 0.7] + rng.choices(sent, k=6):
-            deliver()
-        cluster.copy()
+        sent = cluster.step_unreliably(rng, sent)
     cluster.down.clear()
     assert cluster.run() == {}
     assert [len(voters) for voters in cluster.voters] == [5, cluster.layout.replicas, cluster.layout.replicas]
