@@ -38,20 +38,19 @@ from .formation import (
     FORMATION_FILE,
     new_formation,
     open_directory,
-    replace_node,
     write_directory,
     write_formation,
 )
 from .machine import NewerRelease
 from .machine.text_rules import PythonUnknown
 from .node.environment import NodeEnvironment
-from .node.members import copy_addresses
 from .node.process import Node, listening_line
 from .node.readiness import why_unready
 from .raft import LogDamaged
 from .raft.disk import DirectoryInUse, DiskError, DiskFull
 from .raft.journal import JournalDamaged, JournalFailed
 from .raft.snapshots import SnapshotDamaged
+from .replacement import replace_node
 
 log = logging.getLogger("holdfast.node")
 
@@ -110,7 +109,8 @@ def _arguments() -> argparse.ArgumentParser:
     replace = commands.add_parser(
         "replace",
         help="Replace the lost disk of a node with an empty one.",
-        description="Create a new data directory for a node whose disk was lost. Stop all nodes first.",
+        description="Create a new data directory for a node whose disk was lost. Stop all nodes first. If several "
+        "disks are lost, run the command for each, and count the directories that it has created as survivors.",
     )
     replace.add_argument(
         "survivors", type=path_argument, nargs="*", metavar="DIR", help="Data directories of all surviving nodes."
@@ -260,8 +260,7 @@ def main() -> int:
         if options.command == "form":
             _form(options)
         elif options.command == "replace":
-            identity = replace_node(options.node, options.survivors, options.out)
-            copy_addresses(options.survivors, options.out)
+            identity = replace_node(options.node, options.survivors, options.out, warn=_warn)
             print(json.dumps({"node": options.node, "identity": identity, "data": str(options.out)}), flush=True)
         else:
             prepare(log, fronts=1)
@@ -281,6 +280,10 @@ def main() -> int:
     except (KeyboardInterrupt, asyncio.CancelledError):
         return 0
     return 0
+
+
+def _warn(text: str) -> None:
+    print(f"holdfast node: warning: {text}", file=sys.stderr, flush=True)
 
 
 def _fail(code: int, error: Exception) -> int:

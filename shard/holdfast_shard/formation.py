@@ -12,11 +12,11 @@ import secrets
 import struct
 from bisect import bisect
 from collections.abc import Callable, Iterable, Sequence
-from contextlib import ExitStack, closing, suppress
+from contextlib import closing, suppress
 from functools import partial
-from operator import attrgetter
+from importlib import import_module
 from pathlib import Path
-from typing import NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
 import msgspec
 from uhashring import HashRing
@@ -69,8 +69,8 @@ class Formation(FormationFile, frozen=True):
     tenants: tuple[Tenant, ...]
     """The operator and the built-in tenant, each with its first API key."""
     replaced: dict[int, str] = msgspec.field(default_factory=dict)
-    """The latest identity that :func:`replace_node` assigned to each replaced node. Such a node cannot vote until it
-    has caught up.
+    """The latest identity that ``holdfast node replace`` assigned to each replaced node. Such a node cannot vote
+    until it has caught up.
 
     ``nodes`` is left unchanged because it is the genesis of the meta group. Every replica must start from the same
     genesis, whether it was created before or after the replacement.
@@ -379,23 +379,6 @@ def note_layout_version(disk: Disk, version: int) -> None:
         disk.write_atomic(f"{LAYOUT_PREFIX}{version}", b"")
 
 
-def replace_node(node: int, survivors: Sequence[Path], target: Path) -> str:
-    """Create a replacement data directory for ``node``, and write its new identity to every surviving directory.
-
-    All nodes must be stopped. The new identity is returned.
-
-    The replacement does not vote until it has caught up. Otherwise it could help elect a node that lacks a committed
-    log entry, if that entry was stored only on the lost disk and on one other node.
-    """
-    with ExitStack() as opened:
-        disks = [opened.enter_context(closing(open_directory(path))) for path in survivors]
-        after = replaced_formation(node, disks, secrets.token_hex(16))
-        write_directory(after, node, target, fresh=True)
-        for disk in disks:
-            renew_formation(disk, after)
-    return after.node(node).identity
-
-
 def renew_formation(disk: Disk, formation: Formation) -> None:
     """Overwrite the formation file of an existing node, which keeps its identity."""
     disk.write_atomic(FORMATION_FILE, _encoded(formation))
@@ -405,29 +388,6 @@ def requiring(formation: Formation, level: int) -> Formation:
     """Return a formation that requires ``level``. Every node must store this formation before any group moves to that
     level."""
     return msgspec.structs.replace(formation, version=FORMATION_VERSION, requires=max(formation.requires, level))
-
-
-def replaced_formation(node: int, survivors: Sequence[Disk], identity: str) -> Formation:
-    """Return the formation in which ``node`` has the new ``identity``. Every node must store this formation.
-
-    Raises :class:`FormationError` unless ``survivors`` are the directories of exactly all other nodes.
-    """
-    formations = [load_directory(disk) for disk in survivors]
-    if not formations:
-        raise FormationError("specify the data directories of the surviving nodes")
-    clusters = {formation.cluster for formation, _ in formations}
-    if len(clusters) != 1:
-        raise FormationError(f"the directories belong to different clusters: {', '.join(sorted(clusters))}")
-    # An interrupted upgrade may have reached only some nodes, so use the highest required level.
-    first = max((formation for formation, _ in formations), key=attrgetter("requires"))
-    numbers = {record.node for _, record in formations}
-    wanted = {record.node for record in first.nodes} - {node}
-    first.node(node)
-    if numbers != wanted:
-        raise FormationError(
-            f"the directories must be those of the surviving nodes {sorted(wanted)}, got nodes {sorted(numbers)}"
-        )
-    return msgspec.structs.replace(first, replaced={**first.replaced, node: identity})
 
 
 def _sync_names(directory: Path) -> None:
@@ -466,3 +426,12 @@ def pack_slots(groups: Sequence[int]) -> bytes:
 
 def unpack_slots(packed: bytes) -> tuple[int, ...]:
     return struct.unpack(f"<{SLOTS}H", packed)
+
+
+if not TYPE_CHECKING:
+
+    def __getattr__(name: str) -> object:
+        """Return the functions that release 0.4.0 defined here. Their present module imports this one."""
+        if name not in ("replace_node", "replaced_formation"):
+            raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+        return getattr(import_module("holdfast_shard.replacement"), name)

@@ -10,9 +10,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import zlib
-from collections.abc import Callable, Sequence
-from contextlib import closing, suppress
-from pathlib import Path
+from collections.abc import Callable
 from typing import Final
 
 import msgspec
@@ -22,7 +20,7 @@ from holdfast.protocol.frames import UNREADABLE, encode
 from holdfast.protocol.layout import Layout, genesis_layout
 from holdfast.servers.address_book import VERSION_MAX, AddressBook, Addresses, Reported
 
-from ..formation import Formation, open_directory
+from ..formation import Formation
 from ..raft.disk import Disk, DiskError
 
 MEMBERS_FILE: Final = "members.json"
@@ -46,17 +44,26 @@ def _checksum(addresses: Addresses) -> int:
     return zlib.crc32(msgspec.json.encode(addresses))
 
 
-def copy_addresses(survivors: Sequence[Path], target: Path) -> None:
-    """Give a replacement node the file of a surviving node, since the addresses in the formation may all be obsolete.
+def read_members(disk: Disk, cluster: str) -> Addresses:
+    """Return the contents of the file, which are empty if it is missing. Raise ValueError if it is unusable."""
+    try:
+        if not disk.exists(MEMBERS_FILE):
+            return Addresses()
+        file = msgspec.json.decode(disk.read(MEMBERS_FILE), type=_File)
+    except (OSError, DiskError, *UNREADABLE) as error:
+        raise ValueError(str(error)) from error
+    if file.version != MEMBERS_VERSION:
+        raise ValueError(f"its version must be {MEMBERS_VERSION}, got {file.version}")
+    if file.cluster != cluster:
+        raise ValueError(f"it belongs to cluster {file.cluster}")
+    if file.checksum != _checksum(file.addresses):
+        raise ValueError("its checksum is wrong")
+    return file.addresses
 
-    One file is enough, because it contains the current address of the node that wrote it.
-    """
-    for survivor in survivors:
-        with suppress(OSError):
-            content = (survivor / MEMBERS_FILE).read_bytes()
-            with closing(open_directory(target)) as disk:
-                disk.write_atomic(MEMBERS_FILE, content)
-            return
+
+def write_members(disk: Disk, cluster: str, addresses: Addresses) -> None:
+    file = _File(MEMBERS_VERSION, cluster, addresses, _checksum(addresses))
+    disk.write_atomic(MEMBERS_FILE, msgspec.json.format(msgspec.json.encode(file), indent=1))
 
 
 class Members:
@@ -149,30 +156,16 @@ class Members:
 
     def _load(self) -> Addresses:
         try:
-            if not self._disk.exists(MEMBERS_FILE):
-                return Addresses()
-            file = msgspec.json.decode(self._disk.read(MEMBERS_FILE), type=_File)
-        except (OSError, DiskError, *UNREADABLE) as error:
-            why = str(error)
-        else:
-            if file.version != MEMBERS_VERSION:
-                why = f"its version must be {MEMBERS_VERSION}, got {file.version}"
-            elif file.cluster != self._cluster:
-                why = f"it belongs to cluster {file.cluster}"
-            elif file.checksum != _checksum(file.addresses):
-                why = "its checksum is wrong"
-            else:
-                return file.addresses
-        log.warning("ignored members.json; its contents will come from other nodes", extra={"why": why})
-        return Addresses()
+            return read_members(self._disk, self._cluster)
+        except ValueError as error:
+            log.warning("ignored members.json; its contents will come from other nodes", extra={"why": str(error)})
+            return Addresses()
 
     def _store(self) -> None:
         if self._retry is not None:
             self._retry.cancel()
-        addresses = self.book.addresses
-        file = _File(MEMBERS_VERSION, self._cluster, addresses, _checksum(addresses))
         try:
-            self._disk.write_atomic(MEMBERS_FILE, msgspec.json.format(msgspec.json.encode(file), indent=1))
+            write_members(self._disk, self._cluster, self.book.addresses)
         except (OSError, DiskError) as error:
             if not self._has_failed:
                 log.warning("cannot write members.json; retrying", extra={"why": str(error)})

@@ -30,13 +30,13 @@ from holdfast_shard.formation import (
     note_journal,
     place_slots,
     read_formation,
-    replace_node,
     require_journal,
     unpack_slots,
     write_directory,
     write_formation,
 )
 from holdfast_shard.raft.disk import Disk, DiskFull, RealDisk
+from holdfast_shard.replacement import replace_node
 
 ADDRESSES = ["127.0.0.1:7101", "127.0.0.1:7102", "127.0.0.1:7103"]
 

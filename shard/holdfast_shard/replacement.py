@@ -1,0 +1,196 @@
+"""``holdfast node replace``: gives a node whose disk was lost a new data directory, while all nodes are stopped.
+
+The node keeps its number and gets a new identity. Its replicas do not vote until they have caught up. Otherwise they
+could help elect a node that lacks a committed log entry, if that entry was stored only on the lost disk and on one
+other node. So any minority of a group's disks can be replaced, with one run for each.
+"""
+
+from __future__ import annotations
+
+import secrets
+from collections.abc import Callable, Iterable, Sequence
+from contextlib import ExitStack, closing, suppress
+from operator import attrgetter
+from pathlib import Path
+
+import msgspec
+
+from holdfast.protocol.layout import GroupLayout, genesis_layout
+from holdfast.protocol.messages import NodeRecord
+from holdfast.servers.address_book import AddressBook
+from holdfast.servers.formation import FormationError
+
+from .formation import (
+    FRESH_FILE,
+    Formation,
+    create_directory,
+    fill_directory,
+    layout_version,
+    load_directory,
+    note_layout_version,
+    open_directory,
+    renew_formation,
+)
+from .node.members import MEMBERS_FILE, read_members, write_members
+from .raft.disk import Disk
+from .raft.journal import Journal
+
+_RESTORE = "restore the cluster instead (docs/operations/recovery.md#lost-majority)"
+
+
+class Replacement:
+    """The replacement of ``node``, as checked against the directories of the surviving nodes.
+
+    The constructor writes nothing, and raises :class:`FormationError` if the replacement is not possible.
+    """
+
+    def __init__(self, node: int, survivors: Sequence[Disk], identity: str) -> None:
+        self._node = node
+        self._survivors = survivors
+        loaded = [load_directory(disk) for disk in survivors]
+        if not loaded:
+            raise FormationError("specify the data directories of the surviving nodes")
+        formations = [formation for formation, _ in loaded]
+        clusters = {formation.cluster for formation in formations}
+        if len(clusters) != 1:
+            raise FormationError(f"the directories belong to different clusters: {', '.join(sorted(clusters))}")
+        # An interrupted upgrade may have reached only some nodes, so use the highest required level.
+        newest = max(formations, key=attrgetter("requires"))
+        replaced = {number: name for formation in formations for number, name in formation.replaced.items()}
+        self.formation = msgspec.structs.replace(newest, replaced={**replaced, node: identity})
+        """The formation in which the node has its new identity. Every node must store it."""
+        self._book = _newest_members(newest, survivors)
+        self._layout = self._book.layout or genesis_layout(newest.nodes, newest.groups)
+        self._check_layout()
+        self._disks: dict[int, Disk] = {}
+        for disk, (_, record) in zip(survivors, loaded, strict=True):
+            self._check_survivor(disk, record, formations)
+            self._disks[record.node] = disk
+        self._absent = sorted({each.node for each in self._layout.nodes} - {node, *self._disks})
+        self.warnings = self._check_majorities()
+        """The things that the operator still has to do."""
+
+    def _check_layout(self) -> None:
+        for disk in self._survivors:
+            if layout_version(disk) > self._layout.version:
+                raise FormationError(
+                    f"{disk.place}/{MEMBERS_FILE} is missing, damaged or outdated, and no other directory has a newer "
+                    "one: start the surviving nodes, so that they write it again, stop them, and repeat the command"
+                )
+        if self._layout.node(self._node) is None:
+            numbers = [each.node for each in self._layout.nodes]
+            raise FormationError(f"cluster {self.formation.cluster} has no node {self._node}; its nodes are {numbers}")
+
+    def _check_survivor(self, disk: Disk, record: NodeRecord, formations: Iterable[Formation]) -> None:
+        number = record.node
+        if number == self._node:
+            raise FormationError(
+                f"the directories must be those of the surviving nodes, but {disk.place} belongs to node {number}"
+            )
+        if self._layout.node(number) is None:
+            raise FormationError(f"{disk.place} belongs to node {number}, which has been removed: leave it out")
+        if any(formation.replaced.get(number, record.identity) != record.identity for formation in formations):
+            raise FormationError(
+                f"another directory has a different identity for node {number}, so {disk.place} seems to have been "
+                "replaced: specify the directory that replaced it, or leave it out"
+            )
+
+    def _check_majorities(self) -> list[str]:
+        """Refuse if directories are missing and a group would be unable to elect a leader. Return the warnings.
+
+        With the directories of all other nodes, such a group is lost in any case, and the other groups can still use
+        the node.
+        """
+        lost = {self._node, *self._absent}
+        groups = [each for each in self._layout.groups if lost.intersection(each.voters)]
+        stuck = [each for each in groups if 2 * len(self._able_to_vote(each)) <= len(each.voters)]
+        if not stuck:
+            return [self._about_absent_nodes()] if self._absent else []
+        problem = (
+            f"group {stuck[0].group} needs a majority of nodes {list(stuck[0].voters)} to elect a leader, but only "
+            f"nodes {self._able_to_vote(stuck[0])} would have its data"
+        )
+        if self._absent:
+            raise FormationError(
+                f"the directories must be those of the surviving nodes, got nodes {sorted(self._disks)}: {problem}. "
+                f"Add the directories of nodes {self._absent} or, if they are lost too, {_RESTORE}"
+            )
+        return [f"{problem}: {_RESTORE}"]
+
+    def _able_to_vote(self, group: GroupLayout) -> list[int]:
+        return [node for node in group.voters if node in self._disks and not self._disks[node].exists(FRESH_FILE)]
+
+    def _about_absent_nodes(self) -> str:
+        return (
+            f"nodes {self._absent} were not among the directories, and would reject the new node {self._node}: "
+            "replace each of them next, and include the new directory"
+        )
+
+    def fill(self, disk: Disk) -> None:
+        """Write the node's new data directory."""
+        identity = self.formation.replaced[self._node]
+        if any(survivor.exists(MEMBERS_FILE) for survivor in self._survivors):
+            # The addresses in the formation may all be obsolete.
+            write_members(disk, self.formation.cluster, self._book.addresses)
+        if self._layout.version:
+            note_layout_version(disk, self._layout.version)
+            self.write_tombstones(disk)
+        joined = None
+        if all(record.node != self._node for record in self.formation.nodes):
+            joined = NodeRecord(self._node, self._book.address_of(self._node), identity)
+        fill_directory(disk, self.formation, self._node, fresh=True, joined=joined)
+
+    def write_tombstones(self, disk: Disk) -> None:
+        """Write a tombstone for each replica that the node had in the genesis, so that all replicas wait for snapshots.
+
+        The lost disk may have had such a tombstone. Without it, the replica would start with an empty log and a list of
+        voters that its group may have left behind long ago.
+        """
+        journal, _ = Journal.open(disk)
+        with closing(journal):
+            for group in self.formation.members_of(self._node):
+                journal.append_tombstone(group, 0, 0)
+            journal.flush()
+            journal.sync()
+
+    def renew_survivors(self) -> None:
+        """Write the new identity to the surviving directories."""
+        for disk in self._survivors:
+            renew_formation(disk, self.formation)
+
+
+def _newest_members(formation: Formation, disks: Iterable[Disk]) -> AddressBook:
+    """Return the newest addresses and the newest layout that the formation or any readable ``members.json`` has."""
+    book = AddressBook(lambda moved: None)
+    book.follow({record.node: record.address for record in formation.nodes}, 0)
+    for disk in disks:
+        with suppress(ValueError):
+            book.merge(read_members(disk, formation.cluster))
+    return book
+
+
+def replaced_formation(node: int, survivors: Sequence[Disk], identity: str) -> Formation:
+    """Return the formation in which ``node`` has the new ``identity``. Raises as :class:`Replacement` does."""
+    return Replacement(node, survivors, identity).formation
+
+
+def replace_node(
+    node: int, survivors: Sequence[Path], target: Path, *, warn: Callable[[str], None] = lambda text: None
+) -> str:
+    """Create a replacement data directory for ``node``, write its new identity to the survivors, and return it.
+
+    ``warn`` receives each thing that the operator still has to do. Before it changes anything, it raises
+    :class:`FormationError` if the replacement is not possible, and ``DirectoryInUse`` if a survivor is running.
+    """
+    identity = secrets.token_hex(16)
+    with ExitStack() as opened:
+        distinct = {path.resolve(): path for path in survivors}.values()
+        disks = [opened.enter_context(closing(open_directory(path))) for path in distinct]
+        replacement = Replacement(node, disks, identity)
+        for disk in disks:
+            disk.lock()
+        replacement.fill(opened.enter_context(closing(create_directory(target))))
+        replacement.renew_survivors()
+    for warning in replacement.warnings:
+        warn(warning)
+    return identity
