@@ -235,6 +235,8 @@ class Run:
         patches.enter_context(mock.patch("holdfast.protocol.limits.STEPS_PER_ENTRY_MAX", self.plan.steps_max))
         for place in LISTED if self.plan.listed_max else ():
             patches.enter_context(mock.patch(place, self.plan.listed_max))
+        if self.plan.outage is not None:  # It needs the replicas to stay where the formation has put them.
+            patches.enter_context(mock.patch("holdfast_shard.node.placement.MOVES_MAX", 0))
         with _only_simulated_clocks(self.world), dispatch, drawn, metrics, patches:
             random.seed(f"{self.plan.seed}/global")
             yield
