@@ -15,7 +15,7 @@ from typing import Any, Final, Literal
 from ._client.reprs import client_repr
 from ._transport.admin import AdminTransport
 from ._transport.url import key_of, parse_url, warn_of_unknown_variables
-from ._util.arguments import admin_timeout_s_of
+from ._util.arguments import Seconds, admin_timeout_s_of, join_ttl_ms_of
 from .protocol import administration
 from .protocol.administration import (
     AddressUse,
@@ -41,11 +41,13 @@ from .protocol.administration import (
     TenantUsage,
     WaiterDetail,
 )
-from .protocol.changes import DeleteTenant, ResumeTenant, RevokeKey, SuspendTenant
+from .protocol.changes import DeleteTenant, RemoveNode, ResumeTenant, RevokeJoinToken, RevokeKey, SuspendTenant
 from .protocol.cluster import (
     ClusterInfo,
+    CreateJoinToken,
     GroupInfo,
     JoinTokenInfo,
+    JoinTokenMade,
     NodeInfo,
     SetCluster,
     ShowCluster,
@@ -54,6 +56,7 @@ from .protocol.cluster import (
 )
 from .protocol.deadlocks import DeadlockInfo, DeadlockWaiter
 from .protocol.errors import InvalidArgument, OutcomeUnknown, Unavailable
+from .protocol.limits import JOIN_TTL_MS_DEFAULT
 from .protocol.redact import quoted
 from .protocol.tenants import DEFAULT_PLAN, KeyRole
 
@@ -73,6 +76,7 @@ __all__ = [
     "GroupInfo",
     "HolderDetail",
     "JoinTokenInfo",
+    "JoinTokenMade",
     "KeyInfo",
     "KeyMade",
     "KeyUsage",
@@ -570,6 +574,52 @@ class Admin(AdminTransport):
             Conflict: If the cluster has too few nodes, or has not been upgraded to level 5.
         """
         return await self._request_newer(SetCluster(replicas), ClusterInfo)
+
+    async def remove_node(self, node: int, *, cancel: bool = False) -> ClusterInfo:
+        """Move all replicas off a node, and remove it from the cluster for good. This requires the operator's key.
+
+        The node may be running or down. Use :meth:`wait_until_settled` to wait for the end.
+
+        Args:
+            node: The number of the node.
+            cancel: Whether to keep a node that is still leaving instead.
+
+        Returns:
+            The cluster right after the change was recorded.
+
+        Raises:
+            NotFound: If the cluster has never had this node.
+            Conflict: If too few nodes would remain, or the cluster has not been upgraded to level 5.
+        """
+        return await self._request_newer(RemoveNode(node, cancel), ClusterInfo)
+
+    async def create_join_token(self, *, ttl: Seconds | None = JOIN_TTL_MS_DEFAULT // 1000) -> JoinTokenMade:
+        """Create a token with which any number of new nodes can join. This requires the operator's key.
+
+        Args:
+            ttl: How long the token is valid, from 1 second to 366 days. With None, it never expires.
+
+        Returns:
+            The token, which is as sensitive as ``formation.json``. It cannot be retrieved again.
+
+        Raises:
+            Conflict: If the cluster already has 100 valid tokens, or has not been upgraded to level 5.
+        """
+        return await self._request_newer(CreateJoinToken(join_ttl_ms_of(ttl)), JoinTokenMade)
+
+    async def revoke_join_token(self, token: str) -> str:
+        """Revoke a join token. Nodes that have joined with it stay. This requires the operator's key.
+
+        Args:
+            token: The id of the token, or the whole token. Only the id is sent.
+
+        Returns:
+            The id of the token.
+
+        Raises:
+            NotFound: If the token does not exist.
+        """
+        return (await self._request_newer(RevokeJoinToken(token), Done)).target
 
     async def wait_until_settled(
         self,

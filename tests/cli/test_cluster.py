@@ -1,4 +1,4 @@
-"""Tests the output, prompts and exit codes of ``holdfast cluster`` against a scripted router."""
+"""Tests the output, prompts and exit codes of the commands that change a cluster, against a scripted router."""
 
 import io
 import json
@@ -9,7 +9,20 @@ from msgspec.structs import replace
 from holdfast import admin
 from holdfast.cli.program import run_program
 from holdfast.errors import Conflict, OutcomeUnknown, Unavailable
-from holdfast.protocol.cluster import ClusterInfo, GroupInfo, NodeInfo, SetCluster, ShowCluster, Waiting, WantedInfo
+from holdfast.protocol.administration import Done
+from holdfast.protocol.changes import RemoveNode, RevokeJoinToken
+from holdfast.protocol.cluster import (
+    ClusterInfo,
+    CreateJoinToken,
+    GroupInfo,
+    JoinTokenInfo,
+    JoinTokenMade,
+    NodeInfo,
+    SetCluster,
+    ShowCluster,
+    Waiting,
+    WantedInfo,
+)
 from tests.support.tenants import TENANT_KEY
 
 NODES = [NodeInfo(number, f"10.0.0.{number}:7001", "", "active", number != 3, False, 2, 1) for number in (1, 2, 3)]
@@ -59,12 +72,12 @@ def type_in_terminal(monkeypatch, text):
 
 
 def test_show_prints_nodes_groups_and_obstacles(router, capfd):
-    router.responses = [replace(GROWING, warnings=["a \x1b[31m warning"])]
+    router.responses = [replace(GROWING, join_tokens=[JoinTokenInfo("ab12", None)], warnings=["a \x1b[31m warning"])]
     assert run_program(["cluster", "show"]) == 0
     out, err = capfd.readouterr()
     lines = [" ".join(line.split()) for line in out.splitlines()]
     assert lines[0] == "cluster c1 is not settled yet: 3 nodes, 1 lock group with 3 replicas, level 5"
-    assert {"3 10.0.0.3:7001 - active down 2 1", "meta 1 1,2,3 - -", "1 2 1,2 3 4096"} <= set(lines)
+    assert {"3 10.0.0.3:7001 - active down 2 1", "meta 1 1,2,3 - -", "1 2 1,2 3 4096", "ab12 never"} <= set(lines)
     assert lines[-1] == "group 1 needs node 3"
     assert err == "holdfast: warning: a \ufffd[31m warning\n"
 
@@ -139,3 +152,38 @@ def test_change_is_made_only_if_the_user_confirms_it(router, monkeypatch, capfd,
     assert (run_program(["cluster", "set", "--replicas", "1"]) == 0) == is_changed
     assert "1 replica instead of 3.\nA group then stops when its node is down" in capfd.readouterr().err
     assert (SetCluster(1) in router.requests) == is_changed
+
+
+@pytest.mark.parametrize(("options", "question"), [([], "will leave"), (["--cancel"], "will stay")])
+def test_node_remove_names_the_node_before_it_asks(router, monkeypatch, capfd, options, question):
+    type_in_terminal(monkeypatch, "y\n")
+    router.responses = [SETTLED, GROWING, SETTLED if options else replace(SETTLED, nodes=NODES[:2])]
+    assert run_program(["node", "remove", "3", *options]) == 0
+    err = capfd.readouterr().err
+    assert f"Node 3 at 10.0.0.3:7001, which is down, {question}" in err
+    assert ("erase its disk" in err) == (not options)
+    assert RemoveNode(3, cancel=bool(options)) in router.requests
+
+
+@pytest.mark.parametrize(("state", "code"), [(GROWING, 75), (SETTLED, 1)])
+def test_unfinished_or_cancelled_removal_is_not_reported_as_done(router, capfd, state, code):
+    router.responses = [state]
+    assert run_program(["node", "remove", "3", "--yes", "--timeout", "0"]) == code
+    assert "has left" not in capfd.readouterr().err
+
+
+@pytest.mark.parametrize(("options", "ttl_ms"), [([], 3_600_000), (["--ttl", "1s"], 1000), (["--ttl", "Never"], None)])
+def test_node_token_prints_only_the_token_on_standard_output(router, capfd, options, ttl_ms):
+    router.responses = [JoinTokenMade("ab12", "hfj_whole", ttl_ms)]
+    assert run_program(["node", "token", *options]) == 0
+    assert (capfd.readouterr().out, router.requests) == ("hfj_whole\n", [CreateJoinToken(ttl_ms)])
+    assert run_program(["node", "token", "--json", *options]) == 0
+    assert json.loads(capfd.readouterr().out) == {"id": "ab12", "token": "hfj_whole", "expires_ms": ttl_ms}
+
+
+def test_node_token_revokes_and_rejects_bad_options(router):
+    for options in (["--ttl", "0"], ["--ttl", "2y"], ["--ttl", "400d"], ["--ttl", "1h", "--revoke", "ab12"]):
+        assert run_program(["node", "token", *options]) == 64
+    router.responses = [Done("ab12")]
+    assert run_program(["node", "token", "--revoke", "ab12"]) == 0
+    assert router.requests == [RevokeJoinToken("ab12")]

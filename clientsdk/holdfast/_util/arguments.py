@@ -13,6 +13,8 @@ from holdfast.protocol.agent import MAX_HOLD_MS_MAX
 from holdfast.protocol.frames import Mode, Options
 from holdfast.protocol.limits import (
     DEADLINE_MS_MAX,
+    JOIN_TTL_MS_MAX,
+    JOIN_TTL_MS_MIN,
     LOCK_DELAY_MS_MAX,
     MARK_TTL_MS_MAX,
     METADATA_BYTES_MAX,
@@ -83,6 +85,13 @@ def keep_ms_of(keep: Seconds | None) -> int:
     """Convert ``keep`` to the TTL of a mark in milliseconds. None becomes 0, which means that the mark never
     expires."""
     return 0 if keep is None else round(_seconds_of(keep, "keep", 1, MARK_TTL_MS_MAX / 1000, "None or ") * 1000)
+
+
+def join_ttl_ms_of(ttl: Seconds | None) -> int | None:
+    """Convert the validity of a join token to milliseconds. None means that it never expires."""
+    if ttl is None:
+        return None
+    return round(_seconds_of(ttl, "ttl", JOIN_TTL_MS_MIN / 1000, JOIN_TTL_MS_MAX / 1000, "None or ") * 1000)
 
 
 def wait_ms_of(wait: Seconds | None) -> int:

@@ -15,7 +15,7 @@ from .admin import ask
 from .confirmation import Yes, confirm, require_terminal
 from .durations import seconds
 from .exits import Exit, Stop
-from .output import Json, duration, note, print_json, print_rows, printable
+from .output import Json, day, duration, note, print_json, print_rows, printable
 
 META_GROUP: Final = 0
 TIMEOUT: Final = "10m"
@@ -29,7 +29,7 @@ cluster = typer.Typer(no_args_is_help=True, help="Show or change the replicas of
 
 @cluster.command()
 def show(as_json: Json = False) -> int:
-    """Show the nodes, the members of each group, and what the controller is waiting for.
+    """Show the nodes, the members of each group, the join tokens, and what the controller is waiting for.
 
     This requires the operator key. It also works while groups have no leader.
     """
@@ -41,6 +41,10 @@ def show(as_json: Json = False) -> int:
     print_rows(("node", "address", "zone", "state", "health", "replicas", "leads"), map(_node_row, state.nodes))
     print()
     print_rows(("group", "leader", "voters", "learners", "slots"), map(_group_row, state.groups))
+    if state.join_tokens:
+        print()
+        rows = [(each.id, "never" if each.expires_ms is None else day(each.expires_ms)) for each in state.join_tokens]
+        print_rows(("join token", "expires"), rows)
     if state.waiting:
         print("", *map(_obstacle, state.waiting), sep="\n")
     _warn(state)
@@ -53,7 +57,8 @@ def wait(timeout: Timeout = TIMEOUT, as_json: Json = False) -> int:
 
     The exit code is 75 if the cluster has not settled in time.
     """
-    return _wait(_timeout_s(timeout), _Progress(), as_json=as_json)
+    _wait(_timeout_s(timeout), _Progress(), as_json=as_json)
+    return Exit.OK
 
 
 @cluster.command(name="set")
@@ -75,13 +80,14 @@ def set_(
         raise typer.BadParameter("nothing to change: pass --replicas")
     if replicas not in REPLICA_COUNTS:
         raise typer.BadParameter(f"must be 1, 3 or 5, got {replicas}", param_hint="--replicas")
-    return change(
+    change(
         lambda admin: admin.set_cluster(replicas=replicas),
         None if yes else lambda state: _replica_consequences(state, replicas),
         no_wait=no_wait,
         timeout=timeout,
         as_json=as_json,
     )
+    return Exit.OK
 
 
 def _replica_consequences(state: ClusterInfo, replicas: int) -> str:
@@ -100,8 +106,8 @@ def change(
     no_wait: bool,
     timeout: str,
     as_json: bool,
-) -> int:
-    """Make a change, wait until the cluster has settled, and return the exit code.
+) -> ClusterInfo:
+    """Make a change, wait until the cluster has settled, and print and return its last state.
 
     ``consequences`` returns the text that the user must confirm first. With None, nobody is asked.
     """
@@ -112,7 +118,7 @@ def change(
     state = ask(request)
     if no_wait:
         _print_result(state, as_json=as_json)
-        return Exit.OK
+        return state
     return _wait(timeout_s, _Progress(state), as_json=as_json)
 
 
@@ -120,7 +126,7 @@ def _timeout_s(text: str) -> float:
     return max(seconds(text, "--timeout"), 0.001)  # With 0, the cluster is checked once.
 
 
-def _wait(timeout_s: float, progress: _Progress, *, as_json: bool) -> int:
+def _wait(timeout_s: float, progress: _Progress, *, as_json: bool) -> ClusterInfo:
     try:
         state = ask(lambda admin: admin.wait_until_settled(timeout_s, on_progress=progress.show))
     except KeyboardInterrupt:
@@ -130,7 +136,7 @@ def _wait(timeout_s: float, progress: _Progress, *, as_json: bool) -> int:
     if not state.settled:
         obstacles = "".join(f"{_obstacle(each)}; " for each in state.waiting)
         raise Stop(Exit.NOT_HAD, f"not settled after {duration(timeout_s * 1000)}: {obstacles}{GOES_ON}")
-    return Exit.OK
+    return state
 
 
 class _Progress:

@@ -14,7 +14,7 @@ import holdfast
 from holdfast.protocol.errors import HoldfastError
 from holdfast.protocol.redact import without_secrets
 
-from . import admin, contention, inspect, servers, tenants
+from . import admin, contention, inspect, nodes, servers, tenants
 from .agent import agent
 from .backup import backup
 from .bench import bench
@@ -72,6 +72,8 @@ program.command(cls=CommandRunner, rich_help_panel=SERVERS)(up)
 program.command(rich_help_panel=SERVERS)(status)
 program.add_typer(cluster, name="cluster", rich_help_panel=SERVERS)
 program.command(rich_help_panel=SERVERS)(bench)
+servers.node.command()(nodes.token)
+servers.node.command()(nodes.remove)
 program.add_typer(servers.node, name="node", rich_help_panel=SERVERS)
 program.command(cls=servers.ServerCommand, rich_help_panel=SERVERS)(servers.router)
 program.add_typer(agent, name="agent", rich_help_panel=SERVERS)

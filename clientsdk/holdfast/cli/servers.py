@@ -19,7 +19,7 @@ from holdfast.protocol.installation import install_command
 
 from .exits import Exit, Stop
 
-node = typer.Typer(no_args_is_help=True, help="Form a cluster, run a node, or replace a lost disk.")
+node = typer.Typer(no_args_is_help=True, help="Form a cluster, and run, add, remove or replace its nodes.")
 
 
 class ServerCommand(TyperCommand):

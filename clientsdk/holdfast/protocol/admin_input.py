@@ -22,7 +22,9 @@ from .administration import (
     SetTenant,
     UnmarkLock,
 )
+from .changes import RevokeJoinToken
 from .errors import InvalidArgument, NotFound
+from .join_tokens import typed_join_token_id
 from .keys import typed_key_id
 from .limits import TOKEN_MAX
 from .redact import has_key, quoted, without_secrets
@@ -33,6 +35,7 @@ AUDIT_ACTIONS: Final = (
     *("key.create", "key.rotate", "key.revoke", "key.recover"),
     *("lock.break", "lock.steal", "lock.unmark", "session.end"),
     *("cluster.upgrade", "cluster.set", "cluster.backup", "cluster.restore"),
+    *("node.join", "node.remove", "node.token", "node.token.revoke"),
 )
 _TENANT_ID: Final = re.compile(r"[a-z0-9][a-z0-9-]*")
 
@@ -58,6 +61,8 @@ def understood(request: AdminRequest) -> AdminRequest:
     given = {field.name for field in msgspec.structs.fields(request) if field.required or fields[field.name]}
     try:
         normal = {name: read(fields[name]) for name, read in _READERS.items() if name in given}
+        if isinstance(request, RevokeJoinToken):
+            normal["id"] = typed_join_token_id(request.id)
     except InvalidArgument as error:
         if isinstance(request, ListAudit):
             raise

@@ -13,7 +13,7 @@ from msgspec import Meta, Struct
 
 from .backup import BackupRequest
 from .changes import DeleteTenant, ResumeTenant, RevokeKey, SuspendTenant
-from .cluster import ClusterInfo, ClusterRequest, ShowCluster
+from .cluster import ClusterInfo, ClusterRequest, JoinTokenMade, ShowCluster
 from .deadlocks import DeadlockInfo
 from .frames import decoder
 from .limits import TOKEN_MAX
@@ -740,6 +740,7 @@ AdminResult = (
     | ClusterHealth
     | ClusterLevel
     | ClusterInfo
+    | JoinTokenMade
     | UsageList
     | KeyUsageList
     | LockHistory

@@ -109,7 +109,10 @@ class SetCluster(Struct, frozen=True, tag="cluster.set", forbid_unknown_fields=T
 
 
 class RemoveNode(Struct, frozen=True, tag="node.remove", forbid_unknown_fields=True):
-    """Move all replicas off a node and then forget it, or with ``cancel``, keep a node that is still leaving."""
+    """Move all replicas off a node and then forget it, or with ``cancel``, keep a node that is still leaving.
+
+    Returns :class:`ClusterInfo`, without waiting until the cluster has settled.
+    """
 
     node: int
     cancel: bool = False
@@ -123,6 +126,8 @@ class CreateJoinToken(Struct, frozen=True, tag="node.token", forbid_unknown_fiel
 
 
 class RevokeJoinToken(Struct, frozen=True, tag="node.token.revoke", forbid_unknown_fields=True):
+    """Revoke a join token. Nodes that have joined with it stay. Returns :class:`Done`."""
+
     id: str
 
 

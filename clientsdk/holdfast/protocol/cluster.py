@@ -9,6 +9,10 @@ from typing import Annotated
 
 from msgspec import Meta, Struct
 
+from .changes import RemoveNode, RevokeJoinToken
+from .limits import JOIN_TTL_MS_DEFAULT
+from .redact import redacted
+
 
 class ShowCluster(Struct, frozen=True, tag="cluster.show", forbid_unknown_fields=True):
     """Read the nodes and groups of the cluster, and the changes that are under way. Returns :class:`ClusterInfo`.
@@ -26,7 +30,16 @@ class SetCluster(Struct, frozen=True, tag="cluster.set", forbid_unknown_fields=T
     replicas: Annotated[int, Meta(description="The number of replicas of each lock group: 1, 3 or 5.")] | None = None
 
 
-ClusterRequest = ShowCluster | SetCluster
+class CreateJoinToken(Struct, frozen=True, tag="node.token", forbid_unknown_fields=True):
+    """Create a token with which new nodes join. Returns :class:`JoinTokenMade`, the only response with its secret.
+
+    This requires the operator key.
+    """
+
+    ttl_ms: Annotated[int, Meta(description="How long the token is valid; null for ever.")] | None = JOIN_TTL_MS_DEFAULT
+
+
+ClusterRequest = ShowCluster | SetCluster | RemoveNode | CreateJoinToken | RevokeJoinToken
 
 
 class WantedInfo(Struct, frozen=True):
@@ -96,6 +109,20 @@ class JoinTokenInfo(Struct, frozen=True):
     """The public id, by which the token is revoked."""
     expires_ms: int | None
     """The expiry time in Unix milliseconds, or None if the token never expires."""
+
+
+class JoinTokenMade(Struct, frozen=True):
+    """A new join token."""
+
+    id: str
+    """The public id, by which the token is revoked."""
+    token: str
+    """The whole token, with its secret. It cannot be retrieved again."""
+    expires_ms: int | None
+    """The expiry time in Unix milliseconds, or None if the token never expires."""
+
+    def __repr__(self) -> str:
+        return redacted(self, "token")
 
 
 class ClusterInfo(Struct, frozen=True):

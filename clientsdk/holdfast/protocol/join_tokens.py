@@ -12,6 +12,7 @@ from typing import Final
 
 from .errors import InvalidArgument
 from .keys import SECRET_CHARS, digest_of
+from .redact import quoted
 from .typed import cleaned
 
 JOIN_TOKEN_ID: Final = re.compile(r"[0-9a-f]{12}")
@@ -57,3 +58,13 @@ def parse_join_token(text: str, source: str = "the join token") -> JoinToken:
     raise InvalidArgument(
         f"{source} must have the form hfj_CLUSTER_ID_SECRET, got {got}: create a token with 'holdfast node token'"
     )
+
+
+def typed_join_token_id(text: str) -> str:
+    """Return the id of a token, given either that id or the whole token. Raises :class:`InvalidArgument`."""
+    text = cleaned(text)
+    if text.startswith("hfj_"):
+        return parse_join_token(text).id
+    if JOIN_TOKEN_ID.fullmatch(text.lower()) is None:
+        raise InvalidArgument(f"the id of a join token must be 12 hexadecimal digits, got {quoted(text)}")
+    return text.lower()

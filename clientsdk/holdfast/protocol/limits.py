@@ -248,3 +248,7 @@ NODES_MAX: Final = 1000
 """The number of nodes up to which new ones may join. A node that replaces another may always join."""
 JOIN_TOKENS_MAX: Final = 100
 """The number of valid join tokens in a cluster."""
+JOIN_TTL_MS_MIN: Final = 1000
+JOIN_TTL_MS_DEFAULT: Final = 3_600_000
+JOIN_TTL_MS_MAX: Final = 366 * 86_400_000
+"""The longest validity of a join token that expires at all."""

@@ -12,6 +12,7 @@ QUOTED_CHARS_MAX: Final = 200
 
 _KEY: Final = re.compile(r"((?i:hf_[a-z0-9]{8,16}_))(?:[\w-]{43,}|(?=[\w-]{0,42}[A-Z])[\w-]{16,})", re.ASCII)
 """An API key, also one that lost some characters when it was copied. The group is its public part."""
+_JOIN_TOKEN: Final = re.compile(r"((?i:hfj_[a-z0-9-]{1,64}_[0-9a-f]{8,16}_))[\w-]+", re.ASCII)
 _BARE_SECRET: Final = re.compile(r"\s*(?=.*[A-Z])(?=.*[a-z])[\w-]{43}\s*", re.ASCII)
 _PASSWORD: Final = re.compile(
     r"(://[^\s/:]{0,128}:(?!\d+/|PASSWORD@)|rediss?://(?![^\s@]{0,128}:))(?:(?!://)\S){1,512}(?=@)"
@@ -29,8 +30,8 @@ def has_key(text: str) -> bool:
 
 
 def without_secrets(text: str) -> str:
-    """Hide private keys, the passwords in URLs, and the secret part of API keys, whose ids stay visible."""
-    for pattern in (_KEY, _PARAMETER, _PRIVATE_KEY, _PASSWORD):
+    """Hide private keys, the passwords in URLs, and the secrets of API keys and join tokens, but not their ids."""
+    for pattern in (_KEY, _JOIN_TOKEN, _PARAMETER, _PRIVATE_KEY, _PASSWORD):
         text = pattern.sub(rf"\1{REDACTED}", text)
     return text
 

@@ -66,7 +66,7 @@ async def visit(formation: FormationFile, address: str, tls: Certificates | None
     """Connect to a node and wait for its WELCOME. The caller sets the deadline and closes the connection."""
     likeliest_first = [node.node for node in sorted(formation.nodes, key=lambda node: node.address != address)]
     opened = Visit()
-    await opened.open(address, tls and tls.toward_any_node(formation.cluster, likeliest_first))
+    await opened.open(address, tls.toward_any_node(formation.cluster, likeliest_first) if tls else None)
     try:
         hello = Hello(PROTOCOL_VERSION, Role.ROUTER, formation.secret, formation.cluster, levels=KNOWN)
         opened.connection.send(Msg.HELLO, 0, 0, encode(hello))

@@ -162,6 +162,21 @@ class AdminServiceStub:
                 request_serializer=holdfast_dot_v1_dot_admin__pb2.UpdateClusterRequest.SerializeToString,
                 response_deserializer=holdfast_dot_v1_dot_admin__pb2.UpdateClusterResponse.FromString,
                 _registered_method=True)
+        self.RemoveNode = channel.unary_unary(
+                '/holdfast.v1.AdminService/RemoveNode',
+                request_serializer=holdfast_dot_v1_dot_admin__pb2.RemoveNodeRequest.SerializeToString,
+                response_deserializer=holdfast_dot_v1_dot_admin__pb2.RemoveNodeResponse.FromString,
+                _registered_method=True)
+        self.CreateJoinToken = channel.unary_unary(
+                '/holdfast.v1.AdminService/CreateJoinToken',
+                request_serializer=holdfast_dot_v1_dot_admin__pb2.CreateJoinTokenRequest.SerializeToString,
+                response_deserializer=holdfast_dot_v1_dot_admin__pb2.CreateJoinTokenResponse.FromString,
+                _registered_method=True)
+        self.RevokeJoinToken = channel.unary_unary(
+                '/holdfast.v1.AdminService/RevokeJoinToken',
+                request_serializer=holdfast_dot_v1_dot_admin__pb2.RevokeJoinTokenRequest.SerializeToString,
+                response_deserializer=holdfast_dot_v1_dot_admin__pb2.RevokeJoinTokenResponse.FromString,
+                _registered_method=True)
 
 
 class AdminServiceServicer:
@@ -356,6 +371,28 @@ class AdminServiceServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def RemoveNode(self, request, context):
+        """Begins to move all replicas off a node, which then leaves the cluster for good. This requires the operator key.
+        Fails with FAILED_PRECONDITION and reason CONFLICT if too few nodes would remain.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def CreateJoinToken(self, request, context):
+        """Creates a token with which any number of new nodes can join. This requires the operator key.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def RevokeJoinToken(self, request, context):
+        """Revokes a join token. Nodes that have joined with it stay. This requires the operator key.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
 
 def add_AdminServiceServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -483,6 +520,21 @@ def add_AdminServiceServicer_to_server(servicer, server):
                     servicer.UpdateCluster,
                     request_deserializer=holdfast_dot_v1_dot_admin__pb2.UpdateClusterRequest.FromString,
                     response_serializer=holdfast_dot_v1_dot_admin__pb2.UpdateClusterResponse.SerializeToString,
+            ),
+            'RemoveNode': grpc.unary_unary_rpc_method_handler(
+                    servicer.RemoveNode,
+                    request_deserializer=holdfast_dot_v1_dot_admin__pb2.RemoveNodeRequest.FromString,
+                    response_serializer=holdfast_dot_v1_dot_admin__pb2.RemoveNodeResponse.SerializeToString,
+            ),
+            'CreateJoinToken': grpc.unary_unary_rpc_method_handler(
+                    servicer.CreateJoinToken,
+                    request_deserializer=holdfast_dot_v1_dot_admin__pb2.CreateJoinTokenRequest.FromString,
+                    response_serializer=holdfast_dot_v1_dot_admin__pb2.CreateJoinTokenResponse.SerializeToString,
+            ),
+            'RevokeJoinToken': grpc.unary_unary_rpc_method_handler(
+                    servicer.RevokeJoinToken,
+                    request_deserializer=holdfast_dot_v1_dot_admin__pb2.RevokeJoinTokenRequest.FromString,
+                    response_serializer=holdfast_dot_v1_dot_admin__pb2.RevokeJoinTokenResponse.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -1163,6 +1215,87 @@ class AdminService:
             '/holdfast.v1.AdminService/UpdateCluster',
             holdfast_dot_v1_dot_admin__pb2.UpdateClusterRequest.SerializeToString,
             holdfast_dot_v1_dot_admin__pb2.UpdateClusterResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def RemoveNode(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/holdfast.v1.AdminService/RemoveNode',
+            holdfast_dot_v1_dot_admin__pb2.RemoveNodeRequest.SerializeToString,
+            holdfast_dot_v1_dot_admin__pb2.RemoveNodeResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def CreateJoinToken(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/holdfast.v1.AdminService/CreateJoinToken',
+            holdfast_dot_v1_dot_admin__pb2.CreateJoinTokenRequest.SerializeToString,
+            holdfast_dot_v1_dot_admin__pb2.CreateJoinTokenResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def RevokeJoinToken(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/holdfast.v1.AdminService/RevokeJoinToken',
+            holdfast_dot_v1_dot_admin__pb2.RevokeJoinTokenRequest.SerializeToString,
+            holdfast_dot_v1_dot_admin__pb2.RevokeJoinTokenResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -2,14 +2,19 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+import time
+from collections.abc import Awaitable, Callable
+from functools import partial
 
 from holdfast.protocol import changes
+from holdfast.protocol.administration import AdminResult, Done
 from holdfast.protocol.changes import Action, Changed
-from holdfast.protocol.cluster import ClusterInfo, ClusterRequest, ShowCluster
+from holdfast.protocol.cluster import ClusterRequest, CreateJoinToken, JoinTokenMade, SetCluster, ShowCluster
 from holdfast.protocol.errors import Conflict, InvalidArgument, Unavailable
+from holdfast.protocol.join_tokens import new_join_token
 from holdfast.protocol.layout import REPLICA_COUNTS
 from holdfast.protocol.levels import HARDENED
+from holdfast.protocol.limits import JOIN_TTL_MS_MAX, JOIN_TTL_MS_MIN
 from holdfast.protocol.messages import GroupRole
 from holdfast.protocol.permissions import check_permission
 from holdfast.protocol.tenants import KeyRole, Principal
@@ -29,23 +34,45 @@ class ClusterAdmin:
         self._shape = shape
         self._roles = roles
 
-    async def execute(self, operator: Principal, request: ClusterRequest, address: str, number: bytes) -> ClusterInfo:
+    async def execute(self, operator: Principal, request: ClusterRequest, address: str, number: bytes) -> AdminResult:
         """Execute a request that was made with one of the operator's keys. ``number`` is the request id, or empty."""
         if isinstance(request, ShowCluster):
             return await self._shape().show()
         check_permission(operator, KeyRole.ADMIN)
-        if request.replicas is None:
-            raise InvalidArgument("the request changes nothing: give the number of replicas")
-        if request.replicas not in REPLICA_COUNTS:
-            raise InvalidArgument(f"replicas must be 1, 3 or 5, got {request.replicas}")
-        changed = await self._make(operator, changes.SetCluster(request.replicas), address, number)
-        return await self._shape().after_change(changed.version)
+        make = partial(self._make, operator, address, number)
+        if isinstance(request, CreateJoinToken):
+            return await self._create_token(request.ttl_ms, make)
+        changed = await make(_setting(request) if isinstance(request, SetCluster) else request)
+        state = await self._shape().after_change(changed.version)
+        return Done(request.id) if isinstance(request, changes.RevokeJoinToken) else state
 
-    async def _make(self, operator: Principal, action: Action, address: str, number: bytes) -> Changed:
+    async def _create_token(self, ttl_ms: int | None, make: Callable[[Action], Awaitable[Changed]]) -> JoinTokenMade:
+        if ttl_ms is not None and not JOIN_TTL_MS_MIN <= ttl_ms <= JOIN_TTL_MS_MAX:
+            raise InvalidArgument(f"ttl_ms must be between {JOIN_TTL_MS_MIN} and {JOIN_TTL_MS_MAX}, got {ttl_ms}")
+        token = new_join_token(self._shape().cluster)
+        expires_ms = None if ttl_ms is None else int(time.time() * 1000) + ttl_ms
+        changed = await make(changes.CreateJoinToken(token.id, token.digest, expires_ms))
+        if changed.key != token.id:
+            raise Conflict(
+                "an earlier attempt of this request succeeded, but its response was lost: revoke join token "
+                f"{changed.key}, and create another"
+            )
+        await self._shape().after_change(changed.version)  # The next description must list the token.
+        return JoinTokenMade(token.id, token.text, expires_ms)
+
+    async def _make(self, operator: Principal, address: str, number: bytes, action: Action) -> Changed:
         # Nodes of earlier releases cannot decode these changes, so none may reach the log before the upgrade.
         level = next((role.level for role in self._roles() if role.group == META_GROUP), None)
         if level is None:
             raise Unavailable("the meta group has no leader: try again")
         if level < HARDENED:
-            raise Conflict(f"the shape of a cluster can be changed from level {HARDENED} on: run 'holdfast upgrade'")
+            raise Conflict(f"nodes and replicas can be changed from level {HARDENED} on: run 'holdfast upgrade'")
         return await self._metadata.make(operator, address, action, number=number)
+
+
+def _setting(request: SetCluster) -> changes.SetCluster:
+    if request.replicas is None:
+        raise InvalidArgument("the request changes nothing: give the number of replicas")
+    if request.replicas not in REPLICA_COUNTS:
+        raise InvalidArgument(f"replicas must be 1, 3 or 5, got {request.replicas}")
+    return changes.SetCluster(request.replicas)

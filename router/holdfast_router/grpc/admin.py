@@ -8,13 +8,14 @@ from typing import Any
 import msgspec
 
 from holdfast.protocol import administration as asked
-from holdfast.protocol.changes import DeleteTenant, ResumeTenant, RevokeKey, SuspendTenant
-from holdfast.protocol.cluster import SetCluster, ShowCluster
+from holdfast.protocol.changes import DeleteTenant, RemoveNode, ResumeTenant, RevokeJoinToken, RevokeKey, SuspendTenant
+from holdfast.protocol.cluster import CreateJoinToken, SetCluster, ShowCluster
 from holdfast.v1 import admin_pb2 as pb
 
 from ..operations import Caller, Operations
 from . import admin_translation as translation
 from .calls import request_of
+from .translation import milliseconds
 
 
 class AdminService:
@@ -51,6 +52,9 @@ class AdminService:
             "UnmarkLock": self.unmark,
             "GetCluster": self.get_cluster,
             "UpdateCluster": self.update_cluster,
+            "RemoveNode": self.remove_node,
+            "CreateJoinToken": self.create_join_token,
+            "RevokeJoinToken": self.revoke_join_token,
         }
 
     async def _ask(self, caller: Caller, request: asked.AdminRequest) -> Any:
@@ -164,6 +168,20 @@ class AdminService:
         request = SetCluster(message.replicas if message.HasField("replicas") else None)
         changed = await self._change(caller, message.request_id, request)
         return pb.UpdateClusterResponse(cluster=msgspec.to_builtins(changed))
+
+    async def remove_node(self, caller: Caller, message: pb.RemoveNodeRequest) -> pb.RemoveNodeResponse:
+        changed = await self._change(caller, message.request_id, RemoveNode(message.node, message.cancel))
+        return pb.RemoveNodeResponse(cluster=msgspec.to_builtins(changed))
+
+    async def create_join_token(self, caller: Caller, message: pb.CreateJoinTokenRequest) -> pb.CreateJoinTokenResponse:
+        ttl_ms = milliseconds(message.ttl, given=message.HasField("ttl"))
+        request = CreateJoinToken() if ttl_ms is None and not message.never_expires else CreateJoinToken(ttl_ms)
+        made = await self._change(caller, message.request_id, request)
+        return pb.CreateJoinTokenResponse(**msgspec.to_builtins(made))
+
+    async def revoke_join_token(self, caller: Caller, message: pb.RevokeJoinTokenRequest) -> pb.RevokeJoinTokenResponse:
+        await self._change(caller, message.request_id, RevokeJoinToken(message.id))
+        return pb.RevokeJoinTokenResponse()
 
     # Status, usage and the audit log.
 

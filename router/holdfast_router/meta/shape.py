@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import struct
+import time
 from collections import Counter
 from collections.abc import Awaitable, Callable, Mapping
 from typing import Final
@@ -50,6 +51,11 @@ class Shape:
         self._changed_version = 0
         """The version of the meta record with the last change of the shape that was made through this router."""
 
+    @property
+    def cluster(self) -> str:
+        """The cluster id."""
+        return self._record.cluster
+
     async def show(self) -> ClusterInfo:
         return await self._describe(await self._controller_view())
 
@@ -64,7 +70,7 @@ class Shape:
 
     async def _describe(self, view: ControllerView | None) -> ClusterInfo:
         view = view or await self._own_view()
-        return describe(view, self._record, self._node_connections.addresses)
+        return describe(view, self._record, self._node_connections.addresses, int(time.time() * 1000))
 
     @property
     def _record(self) -> MetaRecord:
@@ -102,7 +108,7 @@ def _without_leader(group: GroupLayout) -> str:
     return f"group {group.group} has no leader: a majority of its voters ({voters}) must be running and connected"
 
 
-def describe(view: ControllerView, record: MetaRecord, addresses: Mapping[int, str]) -> ClusterInfo:
+def describe(view: ControllerView, record: MetaRecord, addresses: Mapping[int, str], now_ms: int) -> ClusterInfo:
     """Convert a view to the public format."""
     layout = view.layout
     slots = Counter(group for (group,) in struct.iter_unpack("<H", record.table.groups))
@@ -140,6 +146,6 @@ def describe(view: ControllerView, record: MetaRecord, addresses: Mapping[int, s
         nodes=nodes,
         groups=groups,
         waiting=list(view.waiting),
-        join_tokens=[],
+        join_tokens=[each for each in view.join_tokens if each.expires_ms is None or each.expires_ms > now_ms],
         warnings=list(view.warnings),
     )

@@ -4,10 +4,15 @@ import pytest
 from msgspec import to_builtins
 from msgspec.structs import replace
 
-from holdfast.errors import Conflict, Forbidden, InvalidArgument
-from holdfast.protocol.cluster import SetCluster, ShowCluster, WantedInfo
+from holdfast.errors import Conflict, Forbidden, InvalidArgument, NotFound
+from holdfast.protocol.administration import Done, ListAudit
+from holdfast.protocol.changes import RemoveNode, RevokeJoinToken
+from holdfast.protocol.cluster import CreateJoinToken, JoinTokenInfo, SetCluster, ShowCluster, WantedInfo
+from holdfast.protocol.join_tokens import parse_join_token
 from holdfast.protocol.layout import ControllerView, GroupLayout, Layout, NodeLayout
+from holdfast.protocol.limits import JOIN_TTL_MS_MAX, JOIN_TTL_MS_MIN
 from holdfast.protocol.messages import GroupRole
+from holdfast.protocol.redact import without_secrets
 from holdfast.protocol.status import ClusterStatus, GroupStatus, NodeStatus, RouterStatus
 from holdfast.protocol.tenants import OPERATOR, KeyRole, Principal
 from holdfast_router.admin.cluster import ClusterAdmin
@@ -23,18 +28,43 @@ async def test_operator_sees_the_shape_and_a_tenant_does_not(node, router):
     assert (shown.settled, shown.waiting) == (True, [])
     assert [(each.node, each.up, each.replicas, each.leads) for each in shown.nodes] == [(1, True, 3, 3)]
     assert [(each.voters, each.slots) for each in shown.groups] == [([1], 0), ([1], 2048), ([1], 2048)]
-    for request in (ShowCluster(), SetCluster(1)):
+    for request in (ShowCluster(), SetCluster(1), RemoveNode(1), CreateJoinToken(), RevokeJoinToken("0" * 12)):
         with pytest.raises(Forbidden, match="operator key"):
             await router.operations.administer(node.caller(router), request)
 
 
 @pytest.mark.parametrize(
-    ("replicas", "error", "message"),
-    [(None, InvalidArgument, "changes nothing"), (2, InvalidArgument, "1, 3 or 5, got 2"), (3, Conflict, "node")],
+    ("change", "error", "message"),
+    [
+        (SetCluster(), InvalidArgument, "changes nothing"),
+        (SetCluster(2), InvalidArgument, "1, 3 or 5, got 2"),
+        (SetCluster(3), Conflict, "node"),
+        (RemoveNode(1), Conflict, "node"),
+        (RemoveNode(9), NotFound, "9"),
+        (CreateJoinToken(JOIN_TTL_MS_MIN - 1), InvalidArgument, "ttl_ms must be between"),
+        (CreateJoinToken(JOIN_TTL_MS_MAX + 1), InvalidArgument, "ttl_ms must be between"),
+        (RevokeJoinToken("nonsense"), NotFound, "12 hexadecimal digits"),
+        (RevokeJoinToken("0" * 12), NotFound, "no join token"),
+    ],
 )
-async def test_impossible_change_is_refused(node, router, replicas, error, message):
+async def test_impossible_change_is_refused(node, router, change, error, message):
     with pytest.raises(error, match=message):
-        await router.operations.administer(node.caller(router, node.operator_key), SetCluster(replicas))
+        await router.operations.administer(node.caller(router, node.operator_key), change)
+
+
+async def test_join_token_is_listed_until_it_is_revoked_and_its_secret_is_shown_once(node, router):
+    def administer(request, request_id=b""):
+        return router.operations.administer(node.caller(router, node.operator_key, request_id), request)
+
+    made = await administer(CreateJoinToken(JOIN_TTL_MS_MAX), b"first")
+    assert (await administer(ShowCluster())).join_tokens == [JoinTokenInfo(made.id, made.expires_ms)]
+    with pytest.raises(Conflict, match=f"revoke join token {made.id}"):
+        await administer(CreateJoinToken(JOIN_TTL_MS_MAX), b"first")
+    assert await administer(RevokeJoinToken(made.token)) == Done(made.id)
+    assert not (await administer(ShowCluster())).join_tokens
+    records = (await administer(ListAudit(action="node"))).records
+    assert [each["action"] for each in records] == ["node.token.revoke", "node.token"]
+    assert parse_join_token(made.token).secret not in f"{made!r} {records} {without_secrets(made.token)}"
 
 
 async def test_no_change_is_sent_to_the_meta_group_before_the_upgrade():
@@ -84,3 +114,9 @@ async def test_shape_is_shown_without_a_controller(level, leads, settled):
     shown = await nodes.shape().show()
     assert (shown.level, shown.settled, shown.nodes[0].address) == (level, settled, "a:1")
     assert [each.reason for each in shown.waiting] == ([] if leads else ["no_leader"] * 2)
+
+
+def test_expired_join_tokens_are_not_listed():
+    tokens = (JoinTokenInfo("old", 5), JoinTokenInfo("new", 6), JoinTokenInfo("lasting", None))
+    view = ControllerView(LAYOUT, 7, 5, (1,), (), {}, (), True, join_tokens=tokens)
+    assert [each.id for each in shape.describe(view, meta_of(), {}, 5).join_tokens] == ["new", "lasting"]

@@ -94,3 +94,16 @@ async def test_shape_of_the_cluster_is_shown_and_changed(operator: Api) -> None:
     assert changed.cluster.wanted == shown.wanted
     empty = await refused(operator.admin("UpdateCluster", pb.UpdateClusterRequest()))
     assert empty.status == grpc.StatusCode.INVALID_ARGUMENT
+
+
+async def test_join_tokens_and_removals(operator: Api) -> None:
+    for request, expires in (
+        (pb.CreateJoinTokenRequest(), True),
+        (pb.CreateJoinTokenRequest(never_expires=True), False),
+    ):
+        made = await operator.admin("CreateJoinToken", request)
+        assert (made.id in made.token, made.HasField("expires_ms")) == (True, expires)
+        await operator.admin("RevokeJoinToken", pb.RevokeJoinTokenRequest(id=made.id))
+    zero = await refused(operator.admin("CreateJoinToken", pb.CreateJoinTokenRequest(ttl=Duration())))
+    unknown = await refused(operator.admin("RemoveNode", pb.RemoveNodeRequest(node=99)))
+    assert (zero.status, unknown.status) == (grpc.StatusCode.INVALID_ARGUMENT, grpc.StatusCode.NOT_FOUND)
