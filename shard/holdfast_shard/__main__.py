@@ -7,6 +7,7 @@ import asyncio
 import contextlib
 import json
 import logging
+import signal
 import sys
 import time
 from functools import partial
@@ -16,8 +17,12 @@ import uvloop
 
 from holdfast.protocol.addresses import split_address
 from holdfast.protocol.characters import PYTHONS
+from holdfast.protocol.errors import InvalidArgument
+from holdfast.protocol.join_tokens import JoinToken, parse_join_token
 from holdfast.protocol.redact import without_secrets
 from holdfast.protocol.tls import Certificates, TlsFiles, TlsUnusable
+from holdfast.protocol.typed import file_text
+from holdfast.servers.connections import Acceptor
 from holdfast.servers.expiry import warn_of_expiry
 from holdfast.servers.formation import FormationError
 from holdfast.servers.logs import configure_logs, log_end, log_start
@@ -36,6 +41,7 @@ from holdfast.servers.telemetry import exporting
 
 from .formation import (
     FORMATION_FILE,
+    create_directory,
     new_formation,
     open_directory,
     write_directory,
@@ -44,10 +50,11 @@ from .formation import (
 from .machine import NewerRelease
 from .machine.text_rules import PythonUnknown
 from .node.environment import NodeEnvironment
+from .node.joining import JoinRefused, JoinSettings, join
 from .node.process import Node, listening_line
-from .node.readiness import why_unready
+from .node.readiness import ReadyPort
 from .raft import LogDamaged
-from .raft.disk import DirectoryInUse, DiskError, DiskFull
+from .raft.disk import DirectoryInUse, Disk, DiskError, DiskFull
 from .raft.journal import JournalDamaged, JournalFailed
 from .raft.snapshots import SnapshotDamaged
 from .replacement import replace_node
@@ -176,8 +183,7 @@ async def _measure(
         return {}
     from holdfast.servers.telemetry.metrics_server import MetricsServer  # noqa: PLC0415 - slow to import
 
-    readiness = partial(why_unready, node.engine.host.replicas)
-    server = closing.enter_context(contextlib.closing(MetricsServer(instruments, tls, readiness)))
+    server = closing.enter_context(contextlib.closing(MetricsServer(instruments, tls, node.why_unready)))
     await server.listen(*split_address(options.metrics, port_min=0))
     if tls is None:
         require_plaintext(server.address, allowed=options.plaintext)
@@ -186,15 +192,21 @@ async def _measure(
 
 async def _serve(options: argparse.Namespace, telemetry: contextlib.AsyncExitStack) -> None:
     tls = _certificates(options)
-    surroundings = NodeEnvironment(open_directory(options.data), replay_as_python=options.replay_as_python)
-    node = Node(surroundings, options.listen, options.advertise, tls=tls, keep_leaders=options.keep_leaders)
+    hints = options.join.split(",") if options.join else []
+    listen = options.listen or (options.advertise if hints else None)
+    disk = await _joined_directory(options, hints, listen, tls) if hints else open_directory(options.data)
+    surroundings = NodeEnvironment(disk, replay_as_python=options.replay_as_python)
+    node = Node(surroundings, listen, options.advertise, tls=tls, keep_leaders=options.keep_leaders, hints=hints)
     where = node.listening
     try:
         await node.run()
         if tls is None:
             require_plaintext(node.listening, allowed=options.plaintext)
         where = options.metrics
-        measured = await _measure(node, options, tls, telemetry)
+        ports = await _measure(node, options, tls, telemetry)
+        if where := options.ready:
+            ready = telemetry.enter_context(contextlib.closing(ReadyPort(node.why_incomplete, node.why_unready)))
+            ports["ready"] = await ready.start(where)
     except (SettingError, AddressUnavailable):
         await node.close()
         raise
@@ -204,11 +216,61 @@ async def _serve(options: argparse.Namespace, telemetry: contextlib.AsyncExitSta
     settle_collector()
     node.heed_signals()
     expiry = asyncio.create_task(warn_of_expiry([tls], log))
-    print(json.dumps(listening_line(node) | measured), flush=True)
+    print(json.dumps(listening_line(node) | ports), flush=True)
     try:
         await node.serve()
     finally:
         expiry.cancel()
+
+
+async def _joined_directory(
+    options: argparse.Namespace, addresses: list[str], listen: str | None, tls: Certificates | None
+) -> Disk:
+    """Open the data directory. Unless it is complete, join the cluster first."""
+    if (options.data / FORMATION_FILE).exists():
+        return open_directory(options.data)
+    address = options.advertise or listen
+    if listen is None or address is None or not split_address(address, port_min=0)[1]:
+        raise SettingError("a node that joins must say where other servers reach it: add --advertise HOST:PORT")
+    if tls is None:
+        for each in (listen, *addresses):
+            require_plaintext(each, allowed=options.plaintext)
+    await _try_listening(listen)
+    token = partial(_join_token, options)
+    token()  # Report a malformed token before anything is created.
+    disk = create_directory(options.data, may_have_files=True)
+    disk.lock()
+    task = asyncio.current_task()
+    assert task is not None
+    # The first process of a container ignores a signal for which it has no handler.
+    asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, task.cancel)
+    await join(disk, JoinSettings(addresses, token, address), tls)
+    return disk
+
+
+async def _try_listening(address: str) -> None:
+    """Fail now if the node cannot listen, because the cluster would wait for it once it has joined."""
+    with contextlib.closing(Acceptor(asyncio.Protocol, tls=None, on_failed=lambda *_: None)) as acceptor:
+        try:
+            await acceptor.listen(*split_address(address, port_min=0))
+        except (OSError, UnicodeError) as error:
+            raise cannot_listen(address, error) from None
+
+
+def _join_token(options: argparse.Namespace) -> JoinToken | None:
+    """Return the join token, or None if none is set and its file is missing or empty."""
+    text, source = options.join_token or "", "HOLDFAST_NODE_JOIN_TOKEN"
+    try:
+        if options.join_token_file is not None:
+            source = f"the token in {options.join_token_file}"
+            text = file_text(options.join_token_file.read_bytes(), errors="replace")
+        return parse_join_token(text, source) if text.strip() else None
+    except FileNotFoundError:
+        return None
+    except OSError as error:
+        raise SettingError(f"cannot read {options.join_token_file}: {error.strerror}") from None
+    except InvalidArgument as error:
+        raise SettingError(str(error)) from None
 
 
 def _all_or_none(*values: Path | None) -> bool:
@@ -230,6 +292,10 @@ def _check(parser: argparse.ArgumentParser, options: argparse.Namespace) -> None
         parser.error(
             f"--listen {options.listen} is not an address that other servers can reach: add --advertise HOST:PORT"
         )
+    if options.join_token and options.join_token_file:
+        parser.error("set either HOLDFAST_NODE_JOIN_TOKEN or --join-token-file, not both")
+    if options.join_token_file and not options.join:
+        parser.error("--join-token-file needs --join with the address of a node of the cluster")
     if not _all_or_none(options.tls_cert, options.tls_key, options.tls_ca):
         parser.error("--tls-cert, --tls-key and --tls-ca must be used together")
 
@@ -265,7 +331,7 @@ def main() -> int:
         else:
             prepare(log, fronts=1)
             uvloop.run(_run(options))
-    except SettingError as error:
+    except (SettingError, JoinRefused) as error:
         return _fail(EXIT_USAGE, error)
     except AddressUnavailable as error:
         return _fail(EXIT_PORT, error)

@@ -248,12 +248,12 @@ def write_directory(formation: Formation, node: int, directory: Path, *, fresh: 
         fill_directory(disk, formation, node, fresh=fresh)
 
 
-def create_directory(directory: Path) -> RealDisk:
-    """Create and open an empty data directory. Raise :class:`FormationError` if it exists and is not empty."""
+def create_directory(directory: Path, *, may_have_files: bool = False) -> RealDisk:
+    """Create and open a data directory. Raise :class:`FormationError` if it has files, unless that is allowed."""
     try:
         new = [path for path in (directory, *directory.parents) if not path.exists()]
         directory.mkdir(mode=0o700, parents=True, exist_ok=True)
-        if any(directory.iterdir()):
+        if not may_have_files and any(directory.iterdir()):
             raise FormationError(f"{directory} is not empty; a new data directory must be empty")
     except OSError as error:
         if error.errno in (errno.ENOSPC, errno.EDQUOT):
@@ -289,7 +289,9 @@ def open_directory(directory: Path) -> RealDisk:
         why = "it is not a directory" if directory.exists() else "it does not exist"
     except (OSError, DiskError) as error:
         why = _why(error)
-    raise FormationError(f"cannot use data directory {directory}: {why}; form a cluster first (holdfast node form)")
+    raise FormationError(
+        f"cannot use data directory {directory}: {why}; form a cluster first (holdfast node form) or use --join"
+    )
 
 
 def load_directory(disk: Disk) -> tuple[Formation, NodeRecord]:

@@ -12,7 +12,7 @@ from holdfast.protocol.tenants import KeyRole, Principal
 from holdfast.protocol.tls import Material
 from holdfast.servers.connections import FailedLogins
 from holdfast_router.meta.directory import Directory
-from holdfast_shard.node.listener import Listener
+from holdfast_shard.node.admission import Admission
 
 from .mutant import Mutant, Promise, Selection, patch
 
@@ -55,12 +55,12 @@ MUTANTS = (
         (_DIRECTORY,),
     ),
     Mutant(
-        "a stranger let into the cluster", Promise.APART, patch(Listener, "_check_hello", lambda self, hello: None),
+        "a stranger let into the cluster", Promise.APART, patch(Admission, "check_hello", lambda self, hello: None),
         (_NODES,),
     ),
     Mutant(
         "the name in a caller's certificate not looked at", Promise.APART,
-        patch(Listener, "_check_names", lambda self, hello, names: None), (_CERTIFICATES,),
+        patch(Admission, "check_names", lambda self, role, node, names: None), (_CERTIFICATES,),
     ),
     Mutant(
         "the name in a server's certificate not looked at", Promise.APART,

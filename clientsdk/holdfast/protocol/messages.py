@@ -92,6 +92,9 @@ class Msg(enum.IntEnum):
     BACKUP = 32
     """Router to a node that supports level 5: a request for a snapshot. The response is also a BACKUP
     (``holdfast.protocol.backup``)."""
+    JOIN = 33
+    """Newcomer to any node, and that node to the meta group's leader, instead of HELLO. The response is also a JOIN.
+    This package interprets neither."""
     MEMBERS = 40
     """Node to node and node to router, at every change: :class:`holdfast.servers.address_book.Addresses`."""
 

@@ -223,13 +223,26 @@ def _file(name: str, servers: tuple[str, ...], help: str, **more: Any) -> Settin
 
 SETTINGS: Final = (
     Setting(
-        "data", (NODE,), "data directory that 'holdfast node form' created", "DIR", read=typed_path, placed=_file_of,
-        required=True,
+        "data", (NODE,), "data directory that 'holdfast node form' created, or an empty one for --join", "DIR",
+        read=typed_path, placed=_file_of, required=True,
     ),
     _file("formation", (ROUTER,), "path of the cluster's formation.json", required=True),
     Setting(
         "join", (ROUTER,), "addresses at which to look for nodes, if those in the formation are out of date",
         "HOST:PORT,...", read=_address_list,
+    ),
+    Setting(
+        "join", (NODE,), "addresses of nodes of the cluster to join, if the data directory is empty", "HOST:PORT,...",
+        read=_address_list,
+    ),
+    Setting(
+        "join-token", (NODE,), "token from 'holdfast node token'; not an option, since it is secret", "TOKEN",
+        secret=True,
+    ),
+    _file("join-token-file", (NODE,), "file with the token from 'holdfast node token'; it may appear later"),
+    Setting(
+        "ready", (NODE,), "address that accepts connections only while this node has caught up", "HOST:PORT",
+        read=listening_address,
     ),
     Setting(
         "listen", (NODE,), "address to listen on; defaults to the node's address in the formation", "HOST:PORT",

@@ -28,6 +28,9 @@ class Clocks:
         if wall_ms > 0:
             self._ahead_s[node] = wall_ms / 1000 - self._monotonic()
 
+    def forget(self, node: int) -> None:
+        self._ahead_s.pop(node, None)
+
     @property
     def wall_ms(self) -> int:
         """This node's own Unix time in milliseconds, as it is reported to peers."""

@@ -4,7 +4,6 @@ allows."""
 from __future__ import annotations
 
 import asyncio
-import hmac
 import logging
 from collections import OrderedDict
 from collections.abc import Callable
@@ -12,7 +11,7 @@ from functools import partial
 from itertools import islice
 from typing import Final
 
-from holdfast.protocol.errors import Code, HoldfastError, Unauthenticated, VersionMismatch, WrongCluster
+from holdfast.protocol.errors import Code, HoldfastError
 from holdfast.protocol.frames import UNREADABLE, Event, encode
 from holdfast.protocol.levels import HARDENED, KNOWN, OLDEST
 from holdfast.protocol.limits import (
@@ -35,11 +34,12 @@ from holdfast.protocol.messages import (
     refusal_of,
 )
 from holdfast.protocol.stream import Connection, turn_end
-from holdfast.protocol.tls import Certificates, names_shown, node_name, router_name
+from holdfast.protocol.tls import Certificates, names_shown
 from holdfast.servers.connections import Acceptor, NewConnections, host_of
 
-from ..formation import Formation
+from .admission import Admission
 from .environment import Clocks
+from .members import Members
 from .relay import Relay
 from .senders import Sender
 from .service import GroupService, Told, read_group_request
@@ -83,50 +83,47 @@ class Caller:
 class Listener:
     def __init__(
         self,
-        formation: Formation,
-        node: int,
+        members: Members,
+        admission: Admission,
         services: dict[int, GroupService],
         *,
         clock: Callable[[], float],
         tls: Certificates | None,
-        members: Callable[[], set[int]],
         on_input: Callable[[], None],
-        addresses: Callable[[], bytes],
         on_peer: Callable[[Hello, Connection], None],
         on_peer_closed: Callable[[int, Connection], None],
         status: Callable[[list[int]], dict[str, object]],
         roles: Callable[[], list[GroupRole]],
         greeting: Callable[[], list[tuple[Msg, bytes]]],
         on_balancer: Callable[[Connection], None],
-        requires: Callable[[], int],
         clocks: Clocks,
         on_level: Callable[[int, int, int, Told], None],
         on_backup: Callable[[bytes], bytes],
+        on_join: Callable[[Connection, bytes], None],
     ) -> None:
-        """Create a listener. ``requires`` returns the level that callers must support.
+        """Create a listener.
 
         ``on_level`` handles a router's REQUIRE or RISE request. It receives the message kind, the group, the level and
-        a callback for the result. ``addresses`` returns the body of a MEMBERS message. ``on_backup`` returns the
-        response to a BACKUP message.
+        a callback for the result. ``on_backup`` returns the response to a BACKUP message. ``on_join`` takes over a
+        connection that has begun with JOIN.
         """
-        self._formation = formation
-        self._node = node
+        self._admission = admission
+        self._node = members.record.node
         self._services = services
         self._clock = clock
         self._tls = tls
         self._members = members
         self._on_input = on_input
-        self._addresses = addresses
         self._on_peer = on_peer
         self._on_peer_closed = on_peer_closed
         self._status = status
         self._roles = roles
         self._greeting = greeting
         self._on_balancer = on_balancer
-        self._requires = requires
         self._clocks = clocks
         self._on_level = on_level
         self._on_backup = on_backup
+        self._on_join = on_join
         self._loop = asyncio.get_running_loop()
         self._turn_end = turn_end()
         self._new = NewConnections("node")
@@ -212,6 +209,8 @@ class Listener:
             return
         if kind == Msg.PEER and caller.role == Role.NODE:
             pass  # the message is too large
+        elif not caller.role and kind == Msg.JOIN and body is not None:
+            self._on_join(connection, body)
         elif not caller.role or kind == Msg.HELLO:
             self._on_hello(caller, kind, body)
         elif body is None:
@@ -364,23 +363,23 @@ class Listener:
         connection = caller.connection
         try:
             hello = self._new.hello(connection, kind, body)
-            self._check_hello(hello)
+            self._admission.check_hello(hello)
             if self._tls is not None:
-                self._check_names(hello, names_shown(connection.transport))
+                self._admission.check_names(hello.role, hello.node, names_shown(connection.transport))
         except HoldfastError as error:
             self._new.turn_away(connection, refusal_of(error))
+            return
+        if self._admission.is_removed(hello):
+            self._new.log_refused(host_of(connection), f"node {hello.node} has been removed from the cluster")
+            self._welcome(connection, hello)
+            connection.close()
             return
         caller.role, caller.node, caller.identity = hello.role, hello.node, hello.identity
         caller.level = hello.levels[1]
         if hello.role == Role.NODE:
             self._clocks.heard(hello.node, hello.wall_ms)
         connection.body_bytes_max = MESSAGE_BYTES_MAX
-        identity = self._formation.node(self._node).identity
-        welcome = Welcome(
-            PROTOCOL_VERSION, self._formation.cluster, 0, self._node, identity, levels=KNOWN,
-            wall_ms=self._clocks.wall_ms, members=self._addresses() if caller.level >= HARDENED else b"",
-        )  # fmt: skip
-        connection.send(Msg.WELCOME, 0, 0, encode(welcome))
+        self._welcome(connection, hello)
         if hello.role == Role.NODE:
             self._on_peer(hello, connection)
         if hello.to not in (0, self._node):
@@ -402,42 +401,13 @@ class Listener:
             connection.send(Msg.ROLES, 0, 0, encode(self._roles()))
             self._on_balancer(connection)
 
-    def _check_hello(self, hello: Hello) -> None:
-        formation = self._formation
-        if hello.role not in (Role.ROUTER, Role.NODE, Role.BALANCER, Role.ADMIN):
-            raise Unauthenticated("nodes accept only routers and other nodes; clients must connect to a router")
-        if hello.cluster != formation.cluster:
-            raise WrongCluster(
-                f"this node belongs to cluster {formation.cluster}, the caller to {hello.cluster or 'none'}"
-            )
-        if not hmac.compare_digest(hello.key.encode(), formation.secret.encode()):
-            raise Unauthenticated("the cluster secret is wrong")
-        if hello.role != Role.ADMIN and hello.levels[1] < self._requires():
-            raise VersionMismatch(
-                f"this cluster is at level {self._requires()}, but the caller supports at most {hello.levels[1]}:"
-                " upgrade the caller to this node's release"
-            )
-        if hello.role in (Role.NODE, Role.BALANCER):
-            known = {record.node: formation.node(record.node).identity for record in formation.nodes}
-            if hello.node == self._node or known.get(hello.node) != hello.identity:
-                raise WrongCluster(
-                    f"node {hello.node} with identity {hello.identity or 'none'} is not a member: "
-                    "its disk was replaced, or the cluster was formed again"
-                )
-
-    def _check_names(self, hello: Hello, names: frozenset[str]) -> None:
-        """Check that the caller's certificate matches its claimed role and names a current member of this cluster."""
-        cluster = self._formation.cluster
-        nodes = {node_name(node, cluster) for node in self._members()}
-        # A node certificate is valid for the router role, because nodes announce their addresses in that role.
-        allowed = (
-            {node_name(hello.node, cluster)} & nodes
-            if hello.role in (Role.NODE, Role.BALANCER)
-            else {*nodes, router_name(cluster)}
-        )
-        if not allowed & names:
-            shown = ", ".join(sorted(names)) or "no name"
-            raise Unauthenticated(f"a certificate for {shown} is not valid for a {hello.role} of cluster {cluster}")
+    def _welcome(self, connection: Connection, hello: Hello) -> None:
+        members = self._members
+        welcome = Welcome(
+            PROTOCOL_VERSION, hello.cluster, 0, self._node, members.record.identity, levels=KNOWN,
+            wall_ms=self._clocks.wall_ms, members=members.encoded() if hello.levels[1] >= HARDENED else b"",
+        )  # fmt: skip
+        connection.send(Msg.WELCOME, 0, 0, encode(welcome))
 
     def _refuse(self, connection: Connection, request: int, refusal: Refusal, group: int = 0) -> None:
         connection.send(Msg.REFUSED, group, request, encode(refusal))

@@ -18,13 +18,17 @@ from msgspec.structs import replace
 
 from holdfast.protocol.frames import UNREADABLE, encode
 from holdfast.protocol.layout import Layout, genesis_layout
+from holdfast.protocol.messages import NodeRecord
+from holdfast.protocol.tls import Certificates, LinkTls
 from holdfast.servers.address_book import VERSION_MAX, AddressBook, Addresses, Reported
 
 from ..formation import Formation
+from ..machine import META_GROUP
 from ..raft.disk import Disk, DiskError
 
 MEMBERS_FILE: Final = "members.json"
 MEMBERS_VERSION: Final = 1
+NODE_NUMBER_MAX: Final = (1 << 31) - 1
 GATHER_S: Final = 0.05
 """The time for which changes are collected before they are stored and passed on."""
 RETRY_S: Final = 5.0
@@ -70,24 +74,30 @@ class Members:
     """A node's address book and its file.
 
     ``on_moved`` receives the number of a node whose address has changed. ``publish`` sends a MEMBERS body to peers and
-    routers. ``on_layout`` receives each newer layout. None of them is called before :meth:`start`.
+    routers. ``on_nodes`` is called at once when nodes may have joined or left. ``on_layout`` receives each newer
+    layout. None of them is called before :meth:`start`.
     """
 
     def __init__(
         self,
         formation: Formation,
-        node: int,
+        record: NodeRecord,
         disk: Disk,
         *,
         on_moved: Callable[[int], None],
         publish: Callable[[bytes], None],
+        on_nodes: Callable[[], None] = lambda: None,
         on_layout: Callable[[Layout], None] = lambda layout: None,
     ) -> None:
         self._cluster = formation.cluster
-        self._node = node
+        self._formation = formation
+        self.record = record
+        """This node's number and identity."""
+        self._node = record.node
         self._disk = disk
         self._on_moved = on_moved
         self._publish = publish
+        self._on_nodes = on_nodes
         self._on_layout = on_layout
         self._genesis = genesis_layout(formation.nodes, formation.groups)
         self._is_running = False
@@ -105,6 +115,25 @@ class Members:
     def layout(self) -> Layout:
         """The newest layout that this node knows."""
         return self.book.layout or self._genesis
+
+    def is_member(self, node: int, identity: str) -> bool:
+        """Return whether this is the identity of a node of the cluster.
+
+        A number above all known ones may belong to a node that has just joined, so it is accepted with any identity.
+        """
+        known = self.layout.node(node)
+        if known is None:
+            return self.layout.last_node < node <= NODE_NUMBER_MAX
+        return identity == self._formation.replaced.get(node, known.identity)
+
+    def meta_addresses(self) -> dict[int, str]:
+        """Return the address of each node that may lead the meta group."""
+        meta, addresses = self.layout.groups[META_GROUP], self.book.current
+        return {node: addresses[node] for node in (*meta.voters, *meta.newcomers) if node in addresses}
+
+    def toward(self, node: int, tls: Certificates | None) -> LinkTls | None:
+        """Return the TLS settings for connecting to a node."""
+        return None if tls is None else tls.toward_node(node, self._cluster, joined=self._genesis.node(node) is None)
 
     def follow(self, addresses: dict[int, str], version: int, layout: Layout) -> None:
         """Adopt what is newer in this version of the meta group's record."""
@@ -130,7 +159,8 @@ class Members:
         mine = others.pop(self._node, self.own)
         if mine != self.own and mine.version >= self.own.version:
             self._report(self.own.address, mine.version + 1)
-        self.book.merge(replace(news, reported=others))
+        # The book ignores this node's own report until it has heard that the node has joined.
+        self.book.merge(replace(news, reported=others | {self._node: self.own} if self._is_running else others))
 
     def encoded(self) -> bytes:
         """Return the body of a MEMBERS message."""
@@ -145,6 +175,7 @@ class Members:
             if node != self._node:
                 log.info("a node has a new address", extra={"peer": node, "address": self.book.address_of(node)})
                 self._on_moved(node)
+        self._on_nodes()
 
     def _pass_on(self) -> None:
         self._timer = None

@@ -55,7 +55,7 @@ class MetaDuties:
             replica,
             engine.services,
             tls=tls,
-            address_of=members.book.address_of,
+            members=members,
             on_input=engine.wake,
             on_leading=on_leading,
             on_link=controller.linked,

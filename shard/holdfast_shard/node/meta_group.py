@@ -9,25 +9,23 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
+from contextlib import suppress
 from typing import Final
 
 import msgspec
 
-from holdfast.protocol.addresses import split_address
 from holdfast.protocol.changes import json_of
-from holdfast.protocol.frames import UNREADABLE, Kind, OperationBatch, Stamped, Status, decode_answer_list, encode
-from holdfast.protocol.levels import KNOWN
-from holdfast.protocol.limits import PROTOCOL_VERSION
-from holdfast.protocol.messages import Beat, GroupRequestBody, Hello, MetaDelta, Msg, Role, delta_between
-from holdfast.protocol.stream import Connection
-from holdfast.protocol.tls import Certificates, LinkTls, node_name
-from holdfast.servers.links import open_link
+from holdfast.protocol.frames import Kind, OperationBatch, Stamped, Status, decode_answer_list, encode
+from holdfast.protocol.messages import Beat, GroupRequestBody, MetaDelta, Msg, delta_between
+from holdfast.protocol.tls import Certificates
 
 from ..formation import Formation
 from ..machine import META_GROUP, MetaMachine
 from ..machine.audit import Audit
 from ..raft.disk import Disk
 from ..raft.replica import Replica
+from .exchange import FAILURES, exchange, router_hello
+from .members import Members
 
 BEAT_S = 1.0
 
@@ -196,15 +194,16 @@ async def announce(
     node: int,
     address: str,
     *,
+    listening: str,
     known: Callable[[], str | None],
     changed: asyncio.Event,
-    members: Callable[[], dict[int, str]],
+    members: Members,
     tls: Certificates | None,
 ) -> None:
     """Register ``address`` as the address of ``node`` in the meta group. Repeating this does not create a new version.
 
-    ``members`` returns the addresses of the meta group's members by node number. ``known`` returns the address
-    according to the local replica of the meta group, or None if this node has no such replica.
+    ``known`` returns the address according to the local replica of the meta group, or None if this node has no such
+    replica. ``listening`` is the address at which this node can reach itself.
 
     Right after a start, the local replica is stale: an announcement from an earlier start may still be applied. With a
     local replica, this function therefore checks again on each ``changed`` until it is cancelled. Without one, it
@@ -216,53 +215,22 @@ async def announce(
         changed.clear()
         if known() == address:
             await changed.wait()
-        elif await _tell(formation, members(), group_request, tls) and known() is None:
+        elif await _tell(formation, members, listening, group_request, tls) and known() is None:
             return
         else:
             await asyncio.sleep(RETRY_S)
 
 
-async def _tell(formation: Formation, members: dict[int, str], group_request: bytes, tls: Certificates | None) -> bool:
+async def _tell(
+    formation: Formation, members: Members, listening: str, group_request: bytes, tls: Certificates | None
+) -> bool:
     """Send the request to each member in turn until the leader applies it. Return whether that succeeded."""
-    for member, address in members.items():
-        security = tls.toward(node_name(member, formation.cluster)) if tls is not None else None
-        if await _try(formation, address, group_request, security):
-            return True
+    body = encode(GroupRequestBody([], msgspec.Raw(group_request)))
+    messages = [router_hello(formation), (Msg.OPS, META_GROUP, body)]
+    for member, known in members.meta_addresses().items():
+        address = listening if member == members.record.node else known
+        with suppress(*FAILURES):
+            response = await exchange(address, members.toward(member, tls), messages, Msg.ANSWERS, ANSWER_TIMEOUT_S)
+            if any(each.statuses == bytes([Status.OK]) for each in decode_answer_list(response)[:1]):
+                return True
     return False
-
-
-async def _try(formation: Formation, address: str, group_request: bytes, security: LinkTls | None) -> bool:
-    loop = asyncio.get_running_loop()
-    answered: asyncio.Future[bool] = loop.create_future()
-
-    def settle(value: bool) -> None:
-        if not answered.done():
-            answered.set_result(value)
-
-    def on_message(connection: Connection, kind: int, group: int, request: int, body: bytes | None) -> None:
-        if kind == Msg.ANSWERS and body is not None:
-            settle(_is_ok(body))
-        elif kind == Msg.REFUSED:
-            settle(False)
-
-    try:
-        split_address(address)
-        async with asyncio.timeout(ANSWER_TIMEOUT_S):
-            connection = await open_link(lambda: Connection(on_message, lambda _, __: settle(False)), address, security)
-            try:
-                hello = Hello(PROTOCOL_VERSION, Role.ROUTER, formation.secret, formation.cluster, levels=KNOWN)
-                connection.send(Msg.HELLO, 0, 0, encode(hello))
-                connection.send(Msg.OPS, META_GROUP, 1, encode(GroupRequestBody([], msgspec.Raw(group_request))))
-                return await answered
-            finally:
-                connection.close()
-    except (OSError, TimeoutError, ValueError):
-        return False
-
-
-def _is_ok(body: bytes) -> bool:
-    try:
-        answers = decode_answer_list(body)
-    except UNREADABLE:
-        return False
-    return bool(answers) and answers[0].statuses == bytes([Status.OK])

@@ -8,27 +8,32 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
+from contextlib import suppress
 from functools import partial
 from typing import Final
 
 from holdfast.protocol.errors import BadMessage, VersionMismatch, WrongCluster
 from holdfast.protocol.frames import UNREADABLE
 from holdfast.protocol.levels import KNOWN
-from holdfast.protocol.limits import PROTOCOL_VERSION
-from holdfast.protocol.messages import Hello, Msg, Role, Welcome, decode_refusal
+from holdfast.protocol.limits import LINK_DIAL_S, PROTOCOL_VERSION
+from holdfast.protocol.messages import Hello, Msg, Role, Welcome, decode_refusal, decode_welcome
 from holdfast.protocol.stream import Connection
-from holdfast.protocol.tls import Certificates, node_name
+from holdfast.protocol.tls import Certificates
 from holdfast.servers.address_book import VERSION_MAX, Addresses, Reported, decode_addresses
 from holdfast.servers.links import Dialer
 
 from ..formation import Formation
 from .environment import Clocks
+from .exchange import FAILURES, exchange, resolve_all, router_hello
 from .members import Members
 
 YIELD_S: Final = 0.5
 """The time for which the node with the lower number waits before it dials. Two connections that cross replace each
 other, so one node must go first."""
+DOWN_S: Final = 2.0
+"""The time without a connection after which a peer counts as down. It covers the wait before dialling."""
+SEEK_S: Final = 2.0
 
 _PEER: Final = int(Msg.PEER)
 
@@ -69,17 +74,38 @@ class Peers:
         self._dialing: dict[int, asyncio.Task[None]] = {}
         self._unreached: set[int] = set()
         """The peers for which a failure to connect has been logged since their last connection."""
+        self._absent_at: dict[int, float] = {}
+        """The time since which each peer without a connection has been dialled."""
         self._is_running = False
 
     def start(self) -> None:
         self._is_running = True
-        for record in self._formation.nodes:
-            if record.node != self._node:
-                self.redial(record.node)
+        self.follow_nodes()
+
+    def follow_nodes(self) -> None:
+        """Dial the nodes that have joined, and disconnect from those that have been removed."""
+        members = self._members
+        for peer in [peer for peer in self._dialing if peer not in members.book.current]:
+            self._stop_dialing(peer)
+            self._absent_at.pop(peer, None)
+            self._clocks.forget(peer)
+        for peer, connection in list(self._live.items()):
+            if members.layout.is_removed(peer):
+                self._clocks.forget(peer)
+                connection.abort()
+        for peer in members.book.current:
+            if peer != self._node and peer not in self._dialing:
+                self.redial(peer)
+
+    def down(self) -> list[int]:
+        """Return the nodes that this node has been dialling for ``DOWN_S`` without success."""
+        now = asyncio.get_running_loop().time()
+        return sorted(peer for peer, at in self._absent_at.items() if now - at >= DOWN_S)
 
     def redial(self, peer: int) -> None:
         """Start dialling a peer from the beginning, unless it is connected."""
-        if self._is_running and peer not in self._live:
+        if self._is_running and peer not in self._live and peer in self._members.book.current:
+            self._absent_at.setdefault(peer, asyncio.get_running_loop().time())
             self._stop_dialing(peer)
             self._dialing[peer] = asyncio.create_task(self._dial(peer), name=f"dial node {peer}")
 
@@ -90,6 +116,25 @@ class Peers:
 
     async def _dial(self, peer: int) -> None:
         await self._dialer(peer).run()
+
+    async def seek(self, hints: Sequence[str]) -> None:
+        """Ask the servers at these addresses where the other nodes are, whenever no peer is connected."""
+        formation, tls = self._formation, self._tls
+        while hints:
+            await asyncio.sleep(SEEK_S)
+            if self._live:
+                continue
+            for address in (await resolve_all(hints))[0]:
+                security = (
+                    None
+                    if tls is None
+                    else tls.toward_any_node(formation.cluster, [each.node for each in formation.nodes])
+                )
+                with suppress(*FAILURES):
+                    body = await exchange(address, security, [router_hello(formation)], Msg.WELCOME, LINK_DIAL_S)
+                    welcome = decode_welcome(body)
+                    if welcome.members and self._members.is_member(welcome.node, welcome.identity):
+                        self._members.learn(decode_addresses(welcome.members))
 
     def publish(self, members: bytes) -> None:
         """Send a MEMBERS message to the peers that accept it."""
@@ -126,6 +171,7 @@ class Peers:
         old = self._live.get(peer)
         self._live[peer] = connection
         self._unreached.discard(peer)
+        self._absent_at.pop(peer, None)
         connection.receivers[Msg.PEER] = partial(self.on_message, peer)
         connection.receivers[Msg.MEMBERS] = partial(self._on_members, connection)
         if is_informed:
@@ -149,15 +195,16 @@ class Peers:
             del self._live[peer]
             self._informed.discard(peer)
             self._on_disconnected(peer)
-            if peer not in self._dialing:
+            if peer in self._dialing:
+                self._absent_at[peer] = asyncio.get_running_loop().time()
+            else:
                 self.redial(peer)
 
     def _dialer(self, peer: int) -> Dialer:
         formation, members = self._formation, self._members
-        identities = {record.node: formation.node(record.node).identity for record in formation.nodes}
 
         def on_welcome(connection: Connection, welcome: Welcome) -> None:
-            if welcome.cluster != formation.cluster or welcome.identity != identities.get(welcome.node):
+            if welcome.cluster != formation.cluster or not members.is_member(welcome.node, welcome.identity):
                 raise WrongCluster("a different node is listening at this address")
             if welcome.levels[1] < self._requires():
                 # The peer would skip the entries that it does not understand and diverge from the other replicas.
@@ -183,7 +230,6 @@ class Peers:
             self._unreached.add(peer)
             log.warning("cannot connect to node", extra={"peer": peer, "why": why})
 
-        me, tls, name = formation.node(self._node), self._tls, node_name(peer, formation.cluster)
         task = self._dialing[peer]
         dialer: Dialer = Dialer(
             lambda: members.book.next_attempt(peer, [self._node, *self._live]),
@@ -193,14 +239,14 @@ class Peers:
                 formation.secret,
                 formation.cluster,
                 self._node,
-                me.identity,
+                members.record.identity,
                 levels=KNOWN,
                 wall_ms=self._clocks.wall_ms,
                 to=peer,
                 address=members.own.address,
                 address_version=members.own.version,
             ),
-            tls=lambda: tls.toward(name) if tls is not None else None,
+            tls=lambda: members.toward(peer, self._tls),
             on_welcome=on_welcome,
             on_message=on_message,
             on_closed=lambda connection: self.closed(peer, connection),

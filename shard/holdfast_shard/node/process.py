@@ -7,6 +7,7 @@ import contextlib
 import logging
 import os
 import signal
+from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
 from holdfast.protocol.addresses import split_address
@@ -16,6 +17,7 @@ from holdfast.protocol.levels import HARDENED, NEWEST, OLDEST, stamp_of
 from holdfast.protocol.messages import Msg, Refusal
 from holdfast.protocol.messages import Role as CallerRole
 from holdfast.protocol.tls import Certificates, watch_certificates
+from holdfast.servers.formation import FormationError
 
 from ..formation import (
     FRESH_FILE,
@@ -30,11 +32,13 @@ from ..machine import META_GROUP
 from ..machine.quota_shares import Report
 from ..raft import ReplicaConfig
 from ..raft.disk import DiskError
+from .admission import Admission
 from .backups import SnapshotServer
 from .controller import Controller
 from .engine_loop import MARK_AFTER_S, SNAPSHOT_PAUSE_S, SNAPSHOT_STEP_S, TIMER_MIN_S, TURN_S, TURNS_MAX, EngineLoop
 from .environment import Clocks, NodeEnvironment
 from .executor import StepExecutor
+from .joins import JoinServer
 from .keeper import ReplicaKeeper
 from .listener import Listener
 from .members import Members
@@ -42,6 +46,7 @@ from .meta_duties import MetaDuties
 from .meta_group import announce
 from .peers import Peers
 from .quotas import UsageReporter
+from .readiness import why_incomplete, why_unready
 from .requests import GroupRequest
 from .roles import Roles
 from .service import GroupService, Told
@@ -75,12 +80,19 @@ HANDOVER_LOOK_S = 0.005
 log = logging.getLogger("holdfast.node")
 
 
+class NodeRemoved(FormationError):
+    """The node is no longer a member of its cluster, and can never be one again."""
+
+
 class Node:
     """A shard node. Create it inside a running event loop, then call :meth:`run` and :meth:`serve`.
 
     ``listen`` overrides the address from the formation. ``advertise`` is the address that other servers connect to, if
     it differs from ``listen``. ``tls`` secures both incoming and outgoing connections. With ``keep_leaders``,
-    the controller moves no leadership to or from this node.
+    the controller moves no leadership to or from this node. ``hints`` are further addresses at which to look for the
+    cluster while no peer is connected.
+
+    The constructor and :meth:`serve` raise :class:`NodeRemoved` if the node has been removed from the cluster.
     """
 
     def __init__(
@@ -92,10 +104,12 @@ class Node:
         tls: Certificates | None = None,
         *,
         keep_leaders: bool = False,
+        hints: Sequence[str] = (),
     ) -> None:
         self._loop = asyncio.get_running_loop()
         self._now = surroundings.monotonic
         self.tls = tls
+        self._hints = hints
         disk = self._disk = surroundings.disk
         self.formation, self.record = load_directory(disk)
         self.listening = listen or self.record.address
@@ -115,12 +129,14 @@ class Node:
         self.clocks = Clocks(surroundings.wall, surroundings.monotonic)
         self.members = Members(
             self.formation,
-            number,
+            self.record,
             disk,
             on_moved=self._peer_moved,
+            on_nodes=self._follow_nodes,
             publish=self._publish_members,
             on_layout=self._follow_layout,
         )
+        self._check_membership(self.members.layout)
         self.peers = Peers(
             self.formation,
             number,
@@ -160,25 +176,34 @@ class Node:
         self.executor = StepExecutor(number, self.engine, self.keeper, self._now, keeps_leaders=keep_leaders)
         self.controller = Controller(number, self.executor, self._now, propose=self._propose_to_meta)
         self._snapshots = SnapshotServer(number, self.engine, self.clocks)
+        admission = Admission(self.formation, self.members, lambda: self.formation.requires)
+        self._joins = JoinServer(
+            lambda: self.formation,
+            self.members,
+            admission,
+            tls=tls,
+            clocks=self.clocks,
+            leading=lambda: self._meta.machine if self._meta is not None and self._meta.balancer.leads else None,
+            propose=self._propose_to_meta,
+            down=self._down,
+        )
         self.listener = Listener(
-            self.formation,
-            number,
+            self.members,
+            admission,
             self.engine.services,
             clock=self._now,
             tls=tls,
-            members=lambda: {record.node for record in self.formation.nodes},
             on_input=self.engine.wake,
-            addresses=self.members.encoded,
             on_peer=self.peers.accepted,
             on_peer_closed=self.peers.closed,
             status=self.status,
             roles=self.roles.current,
             greeting=lambda: [] if self._meta is None else self._meta.watch.greeting(),
             on_balancer=self._meta_leader_connected,
-            requires=lambda: self.formation.requires,
             clocks=self.clocks,
             on_level=self._on_level,
             on_backup=self._snapshots.respond,
+            on_join=self._joins.serve,
         )
         self._start_meta_duties()
         self.keeper.follow(self.members.layout)
@@ -229,14 +254,21 @@ class Node:
     def heed_signals(self) -> None:
         """Make SIGTERM and SIGINT stop :meth:`serve`. Call this before reporting that the process is ready."""
         for number in (signal.SIGTERM, signal.SIGINT):
-            self._loop.add_signal_handler(number, self._stopping.set)
+            self._loop.add_signal_handler(number, self.stop)
+
+    def stop(self) -> None:
+        """Make :meth:`serve` shut the node down."""
+        self._stopping.set()
 
     async def serve(self) -> None:
         """Serve until a stop signal or a fatal error, then shut down. Re-raise the error if there was one."""
-        announcing = asyncio.create_task(self._announce(), name="announce")
-        watching = asyncio.create_task(self._watch_certificates(), name="certificates")
+        tasks = [
+            asyncio.create_task(self._announce(), name="announce"),
+            asyncio.create_task(self._watch_certificates(), name="certificates"),
+            asyncio.create_task(self.peers.seek(self._hints), name="seek"),
+        ]
         await self._stopping.wait()
-        for task in (announcing, watching):
+        for task in tasks:
             task.cancel()
             with contextlib.suppress(asyncio.CancelledError):
                 await task
@@ -251,9 +283,10 @@ class Node:
             self.formation,
             self.record.node,
             self.address,
+            listening=self.listening,
             known=lambda: None if self._meta is None else self._meta.addresses.get(self.record.node),
             changed=self._meta_changed,
-            members=self._meta_members,
+            members=self.members,
             tls=self.tls,
         )
 
@@ -286,6 +319,7 @@ class Node:
         if self._meta is not None:
             self._meta.close()
         self.members.close()
+        self._joins.close()
         await self.peers.close()
         await self.listener.close()
         self._snapshots.close()
@@ -350,12 +384,16 @@ class Node:
                 self._start_meta_duties()
         if self._meta is not None and self._meta.after_turn(has_changed=META_GROUP in changed):
             self._meta_changed.set()
-        if self.engine.is_fresh and all(replica.may_vote for replica in self.engine.host.replicas.values()):
+        if self.engine.is_fresh and self._has_caught_up():
             self.engine.is_fresh = False
             note_caught_up(self._disk)
             log.info("this replacement has caught up and takes part in elections")
         if self.engine.has_usage_news:
             self.engine.has_usage_news = self._reporter.after_turn()
+
+    def _has_caught_up(self) -> bool:
+        replicas = self.engine.host.replicas.values()
+        return not self.keeper.is_outdated(self.members.layout) and all(replica.may_vote for replica in replicas)
 
     def _publish_roles(self, body: bytes) -> None:
         self.listener.broadcast(Msg.ROLES, body)
@@ -364,7 +402,8 @@ class Node:
     def _fatal(self, error: BaseException) -> None:
         if self._failure is None:
             self._failure = error
-            log.critical("node failed and stops", extra={"why": repr(error)}, exc_info=error)
+            if not isinstance(error, NodeRemoved):
+                log.critical("node failed and stops", extra={"why": repr(error)}, exc_info=error)
             self.engine.stop()
             self._stopping.set()
 
@@ -374,9 +413,17 @@ class Node:
         if self._failure is not None:
             return
         try:
+            self._check_membership(layout)
             self.keeper.follow(layout)
         except Exception as error:  # noqa: BLE001 - a disk failure is fatal for the node
             self._fatal(error)
+
+    def _check_membership(self, layout: Layout) -> None:
+        if layout.is_removed(self.record.node):
+            raise NodeRemoved(
+                f"node {self.record.node} has been removed from cluster {self.formation.cluster}. Erase "
+                f"{self._disk.place}, which contains the cluster's secret. An empty directory can join as a new node"
+            )
 
     def _replica_added(self, service: GroupService) -> None:
         self.listener.add_group(service.group)
@@ -423,10 +470,25 @@ class Node:
         self.peers.publish(body)
         self.listener.broadcast(Msg.MEMBERS, body, level=HARDENED)
 
-    def _meta_members(self) -> dict[int, str]:
-        meta, address_of = self.members.layout.groups[META_GROUP], self.members.book.address_of
-        members = (*meta.voters, *meta.newcomers)
-        return {m: self.listening if m == self.record.node else address_of(m) for m in members}
+    def _follow_nodes(self) -> None:
+        self.peers.follow_nodes()
+        if self._meta is not None:
+            self._meta.balancer.follow_nodes()
+
+    def _down(self) -> list[int]:
+        view = self.controller.view
+        return [peer for peer in self.peers.down() if view is not None and peer not in view.up]
+
+    def why_incomplete(self) -> str:
+        """Return why this node does not vote yet in all groups that want it, or an empty string if it does."""
+        return why_incomplete(self.record.node, self.members.layout)
+
+    async def why_unready(self) -> str:
+        """Return why stopping another node would not be safe yet, or an empty string if this node has caught up."""
+        layout, number = self.members.layout, self.record.node
+        if self.keeper.is_outdated(layout) or layout.node(number) is None:
+            return "the node has not learned the current members yet"
+        return await why_unready(self.engine.host.replicas, [g.group for g in layout.groups if number in g.voters])
 
     def status(self, tenants: list[int]) -> dict[str, object]:
         """Return the response to a STATUS request for the usage of ``tenants``, or for the health if there are none."""

@@ -20,13 +20,14 @@ from holdfast.protocol.levels import COORDINATING, KNOWN
 from holdfast.protocol.limits import PROTOCOL_VERSION
 from holdfast.protocol.messages import GroupRequestBody, Hello, Msg, Role, Welcome, decode_refusal, decode_roles
 from holdfast.protocol.stream import Connection
-from holdfast.protocol.tls import Certificates, node_name
+from holdfast.protocol.tls import Certificates
 from holdfast.servers.links import Dialer
 
 from ..formation import Formation
 from ..machine import META_GROUP, LockMachine, Machine, MetaMachine
 from ..machine.quota_shares import NOTHING, Amounts, Report, Usage, decode_report, is_nearly_used
 from ..raft import Replica as RaftReplica
+from .members import Members
 from .requests import GroupRequest, internal_request
 from .service import GroupService, Replica
 
@@ -52,7 +53,7 @@ class QuotaBalancer:
         services: Mapping[int, GroupService],
         *,
         tls: Certificates | None,
-        address_of: Callable[[int], str],
+        members: Members,
         on_input: Callable[[], None],
         on_leading: Callable[[], None],
         on_link: Callable[[int, Connection, Welcome], None],
@@ -69,7 +70,7 @@ class QuotaBalancer:
         self._replica = replica
         self._services = services
         self._tls = tls
-        self._address_of = address_of
+        self._members = members
         self._on_input = on_input
         self._on_leading = on_leading
         self._on_link = on_link
@@ -82,7 +83,7 @@ class QuotaBalancer:
         """The last known leader of each group, as (term, node)."""
         self._ids_told: dict[int, int] = {}
         """For each node, the version of the meta group's record from which it was last sent the tenant IDs."""
-        self._dialing: list[asyncio.Task[None]] = []
+        self._dialing: dict[int, asyncio.Task[None]] = {}
         self._timer: asyncio.TimerHandle | None = None
         self._due_at = 0.0
         self._usages: dict[tuple[int, int], Usage] = {}
@@ -107,17 +108,25 @@ class QuotaBalancer:
     def leads(self) -> bool:
         return self._leads
 
+    def follow_nodes(self) -> None:
+        """Keep a connection to exactly the other nodes of the cluster, while this node leads."""
+        others = self._members.book.current.keys() - {self._node}
+        for node in sorted(self._dialing.keys() - others):
+            self._dialing.pop(node).cancel()
+        for node in sorted(others - self._dialing.keys()) if self._leads else ():
+            self._dialing[node] = asyncio.create_task(self._dial(node), name=f"balance quotas at node {node}")
+
+    async def _dial(self, node: int) -> None:
+        await self._dialer(node).run()
+
     def _begin(self) -> None:
-        for record in self._formation.nodes:
-            if record.node != self._node:
-                dialer = self._dialer(record.node)
-                self._dialing.append(asyncio.create_task(dialer.run(), name=f"balance quotas at node {record.node}"))
+        self.follow_nodes()
         self._on_leading()
         self._wake(GATHER_S)
 
     def close(self) -> None:
         """Stop balancing and discard all state. The next leader receives full reports."""
-        for task in self._dialing:
+        for task in self._dialing.values():
             task.cancel()
         self._dialing.clear()
         for connection in list(self._links.values()):
@@ -138,10 +147,12 @@ class QuotaBalancer:
         self._wake(GATHER_S)
 
     def _dialer(self, node: int) -> Dialer:
-        formation = self._formation
+        formation, members = self._formation, self._members
 
         def on_welcome(connection: Connection, welcome: Welcome) -> None:
-            if welcome.cluster != formation.cluster or welcome.identity != formation.node(node).identity:
+            if (welcome.cluster, welcome.node) != (formation.cluster, node) or not members.is_member(
+                node, welcome.identity
+            ):
                 raise WrongCluster("a different node answers at this address")
             self._links[node] = connection
             self._ids_told.pop(node, None)
@@ -162,19 +173,18 @@ class QuotaBalancer:
             if self._links.get(node) is connection:
                 del self._links[node]
 
-        me, tls, name = formation.node(self._node), self._tls, node_name(node, formation.cluster)
         return Dialer(
-            lambda: self._address_of(node),
+            lambda: members.book.address_of(node),
             lambda: Hello(
                 PROTOCOL_VERSION,
                 Role.BALANCER,
                 formation.secret,
                 formation.cluster,
                 self._node,
-                me.identity,
+                members.record.identity,
                 levels=KNOWN,
             ),
-            tls=lambda: tls.toward(name) if tls is not None else None,
+            tls=lambda: members.toward(node, self._tls),
             on_welcome=on_welcome,
             on_message=on_message,
             on_closed=on_closed,

@@ -13,7 +13,7 @@ FORMATION = new_formation(["a:1", "b:1", "c:1"], 1, 3, 0).formation
 
 
 def started(disk, *, address="a:1", wall_ms=1000, formation=FORMATION):
-    members = Members(formation, 1, disk, on_moved=lambda node: None, publish=lambda body: None)
+    members = Members(formation, formation.node(1), disk, on_moved=lambda node: None, publish=lambda body: None)
     members.start(address, wall_ms)
     return members
 

@@ -34,7 +34,9 @@ async def test_peer_is_accepted_only_if_it_supports_cluster_level(levels: tuple[
     )
     host, port = server.sockets[0].getsockname()
     formation = new_formation([f"{host}:{port}", "127.0.0.1:2"], 1, 1, 0).formation
-    members = Members(formation, 2, SimDisk(seed=0), on_moved=lambda peer: None, publish=lambda body: None)
+    members = Members(
+        formation, formation.node(2), SimDisk(seed=0), on_moved=lambda peer: None, publish=lambda body: None
+    )
     peers = Peers(
         formation, 2, tls=None, members=members, requires=lambda: formation.requires,
         clocks=Clocks(lambda: 0.0, lambda: 0.0), on_connected=lambda peer: came.put_nowait("taken"),
@@ -50,7 +52,9 @@ async def test_peer_is_accepted_only_if_it_supports_cluster_level(levels: tuple[
 async def test_recovery_is_logged_if_the_unreachable_peer_connects_first(caplog):
     caplog.set_level("INFO")
     formation = new_formation(free_addresses(2), 1, 1, 0).formation
-    members = Members(formation, 2, SimDisk(seed=0), on_moved=lambda peer: None, publish=lambda body: None)
+    members = Members(
+        formation, formation.node(2), SimDisk(seed=0), on_moved=lambda peer: None, publish=lambda body: None
+    )
     peers = Peers(
         formation, 2, tls=None, members=members, requires=lambda: OLDEST, clocks=Clocks(lambda: 0.0, lambda: 0.0),
         on_connected=lambda peer: None, on_disconnected=lambda peer: None, on_message=lambda peer, body: None,
