@@ -123,9 +123,9 @@ class _Machine:
         self._count("state: snapshot written")
         return self._machine.export()
 
-    def restore(self, chunks: Iterable[bytes]) -> None:
+    def load(self, chunks: Iterable[bytes]) -> Iterator[None]:
         self._count("state: snapshot installed")
-        self._machine.restore(chunks)
+        return self._machine.load(chunks)
 
 
 class Logs:

@@ -192,6 +192,10 @@ class BaseMachine(ABC):
     @abstractmethod
     def restore(self, chunks: Iterable[bytes]) -> None: ...
 
+    def load(self, chunks: Iterable[bytes]) -> Iterator[None]:
+        """Restore a snapshot, and yield after each piece of work. A small state needs only one piece."""
+        return _in_one_piece(self, chunks)
+
     @abstractmethod
     def counts(self) -> dict[str, int]: ...
 
@@ -310,3 +314,8 @@ def whole(stamped: Stamped) -> bool:
 def all_answered(count: int, status: int) -> Answers:
     """Return a response with the same status for all ``count`` operations of a batch."""
     return Answers(bytes([status]) * count, [0] * count, [0] * count, {})
+
+
+def _in_one_piece(machine: BaseMachine, chunks: Iterable[bytes]) -> Iterator[None]:
+    machine.restore(chunks)
+    yield from ()

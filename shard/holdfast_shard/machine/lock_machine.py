@@ -325,7 +325,13 @@ class LockMachine(BaseMachine):
         Raise ``ValueError`` if the snapshot is malformed and :class:`NewerRelease` if a newer release wrote it. In both
         cases the state is unchanged.
         """
-        lock_table, head = snapshot.read(chunks)
+        for _ in self.load(chunks):
+            pass
+
+    def load(self, chunks: Iterable[bytes]) -> Iterator[None]:
+        return snapshot.read(chunks, self._adopt)
+
+    def _adopt(self, lock_table: LockTable, head: snapshot.Head) -> None:
         if len(head.owned) != SLOTS:
             raise ValueError(f"the snapshot is corrupt: its header must list {SLOTS} slots, got {len(head.owned)}")
         self.applied_index, self.term, self.base_ms, self.clock_ms = head.index, head.term, head.base_ms, head.clock_ms

@@ -11,7 +11,7 @@ log index. Plain leases are written with their lock. Counts, indexes and timers 
 from __future__ import annotations
 
 from collections import OrderedDict, deque
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 from itertools import chain
 from operator import attrgetter
 from typing import Any, Final
@@ -587,15 +587,16 @@ _decode_history = decoder(list[HistoryRow])
 _decode_request_ids = decoder(list[PastRequest])
 
 
-def read(chunks: Iterable[bytes]) -> tuple[LockTable, Head]:
-    """Return the lock table and header of a snapshot.
+def read(chunks: Iterable[bytes], adopt: Callable[[LockTable, Head], None]) -> Iterator[None]:
+    """Read a snapshot, yielding after each chunk and row. Then pass its lock table and header to ``adopt``.
 
     Raise :class:`NewerRelease` if a newer release wrote the snapshot, and ``ValueError`` if it is malformed.
     """
     try:
-        return _Import().run(chunks)
+        lock_table, head = yield from _Import().run(chunks)
     except (*UNREADABLE, LookupError) as error:
         raise ValueError(f"the data is not a valid snapshot of a lock machine: {error!r}") from error
+    adopt(lock_table, head)
 
 
 def check_version(head: bytes | msgspec.Raw, *known: int) -> None:
@@ -621,7 +622,7 @@ class _Import:
 
     def __init__(self) -> None:
         self._lock_table = LockTable()
-        self._locks: list[tuple[int, LockRow]] = []
+        self._locks: deque[tuple[int, LockRow]] = deque()
         self._clients: list[ClientRow] = []
         self._sessions: list[SessionRow] = []
         self._history: dict[int, list[EndedHold]] = {}
@@ -637,7 +638,7 @@ class _Import:
         self._ordered: list[Hold | Waiter | Mark] = []
         """The tree locks and free offers, which must be added to their indexes in arrival order."""
 
-    def run(self, chunks: Iterable[bytes]) -> tuple[LockTable, Head]:
+    def run(self, chunks: Iterable[bytes]) -> Generator[None, None, tuple[LockTable, Head]]:
         found: GlobalsRow | None = None
         for chunk in chunks:
             kind, number, rows = _decode_piece(chunk)
@@ -659,6 +660,7 @@ class _Import:
                 self._request_ids[number] = _decode_request_ids(rows)
             else:
                 raise ValueError(f"the snapshot has a chunk of unknown kind {kind}")
+            yield
         if found is None:
             raise ValueError("the snapshot is incomplete: its header chunk is missing")
         self._globals(found)
@@ -666,18 +668,24 @@ class _Import:
         self._unfreed_keys = {(row.tenant, row.client, row.token, row.seq) for row in unfreed}
         for client in self._clients:
             self._client(client)
+            yield
         for session in self._sessions:
             self._session(session)
-        for slot, lock in self._locks:
-            self._lock(slot, lock)
+            yield
+        while self._locks:  # Each row is freed at once, because freeing them together would take long.
+            self._lock(*self._locks.popleft())
+            yield
         for row in unfreed:
             self._lock_table.over(self._find_unfreed(row))
-        self._fill_indexes()
+            yield
+        yield from self._fill_indexes()
         for tenant in found.tenants:
             self._account(tenant)
+            yield
         for number, records in self._request_ids.items():
             for past in records:
                 self._lock_table.tenants[number].request_ids.add(past)
+            yield
         return self._lock_table, found.head
 
     def _shared(self, caller: str) -> str:
@@ -687,7 +695,7 @@ class _Import:
         row.caller = self._shared(row.caller)
         return msgspec.structs.astuple(row)
 
-    def _fill_indexes(self) -> None:
+    def _fill_indexes(self) -> Iterator[None]:
         for hold in sorted(self._delegated, key=token_of):
             hold.lock.tenant.delegated[hold] = None
         for item in sorted(self._ordered, key=attrgetter("order")):
@@ -695,6 +703,7 @@ class _Import:
                 self._lock_table.enlist(item, item.order)
             else:
                 item.lock.tenant.tree.add(item.lock.name, item.order, item.mode == EXCLUSIVE, isinstance(item, Waiter))
+            yield
 
     def _account(self, row: TenantRow) -> None:
         account = self._lock_table.tenant(row.quota_share.tenant).account

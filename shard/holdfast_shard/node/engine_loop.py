@@ -19,18 +19,21 @@ from ..formation import Formation
 from ..machine import META_GROUP, LockMachine, Machine, MetaMachine
 from ..raft import MultiRaftHost, Replica, ReplicaConfig, SnapshotJob
 from ..raft.journal import Journal
+from ..raft.loading import LoadJob
 from ..raft.snapshots import SnapshotStore, groups_with_snapshots
 from .environment import NodeEnvironment
 from .service import GroupService
 
 SNAPSHOT_STEP_S: Final = 0.002
-"""The longest time that one step of writing a snapshot may block the event loop."""
+"""The longest time that one step of writing or loading a snapshot may block the event loop."""
 SNAPSHOT_PAUSE_S: Final = 0.010
 """The pause between two snapshot steps, which limits a snapshot to a sixth of a core.
 
 All replicas of a group start their snapshots at the same log entry and must keep serving meanwhile. A million rows take
 about twenty seconds, during which the log keeps growing.
 """
+LOAD_PAUSE_S: Final = 0.002
+"""The pause between two steps of loading a first snapshot. It is short, because the leader keeps its log meanwhile."""
 TURNS_MAX: Final = 8
 """The maximum number of consecutive engine and journal rounds before the loop returns to the sockets."""
 TURN_S: Final = 0.01
@@ -299,7 +302,7 @@ class EngineLoop:
                 break
         if host.jobs:
             for job in host.take_snapshot_jobs():
-                self._write_snapshot(job)
+                self._run_job(job)
         changed = host.take_changed()
         if self._has_meta_advanced() or changed or self.has_usage_news or self.is_fresh or self._has_output():
             self._on_progress(changed)
@@ -399,7 +402,7 @@ class EngineLoop:
         self._run_alarms(now)
         self._arm(now)
 
-    def _write_snapshot(self, job: SnapshotJob) -> None:
+    def _run_job(self, job: SnapshotJob | LoadJob) -> None:
         if self._stopped:
             return
         try:
@@ -408,7 +411,7 @@ class EngineLoop:
             self._fail(error)
             return
         if not done:
-            self._loop.call_later(SNAPSHOT_PAUSE_S, self._write_snapshot, job)
+            self._loop.call_later(LOAD_PAUSE_S if isinstance(job, LoadJob) else SNAPSHOT_PAUSE_S, self._run_job, job)
 
     def stop(self) -> None:
         self._stopped = True

@@ -9,10 +9,13 @@ from __future__ import annotations
 
 import zlib
 from collections.abc import Callable, Iterator
+from functools import partial
+from math import inf
 from typing import TYPE_CHECKING, Final
 
 from .elections import Elections
 from .interface import ReplicaConfig, StateMachine
+from .loading import LoadJob
 from .member import Member
 from .messages import NeedSnapshot, SnapshotChunk, SnapshotProgress
 from .segments import Tombstone
@@ -217,23 +220,16 @@ class Compaction:
     def receive(self, index: int, term: int, size: int, crc: int) -> SnapshotReceiver:
         return self.store.receive(index, term, size, crc)
 
-    def adopt(self, receiver: SnapshotReceiver) -> bool:
-        """Verify, store and load a snapshot received from the leader. If any step fails, change nothing and return
-        False."""
-        try:
-            snapshot = receiver.finish()
-        except SnapshotDamaged:
-            return False
+    def load(self, snapshot: Snapshot, on_end: Callable[[Snapshot, bool], None]) -> LoadJob:
+        """Return a job that loads a snapshot from the leader. No entry may be applied until the job is done."""
         # A running export would read the state that is about to be replaced.
         self._abandon_job()
-        try:
-            self._machine.restore(snapshot.chunks())
-        except (SnapshotDamaged, ValueError):
-            snapshot.discard()
-            return False
+        return LoadJob(snapshot, self._machine.load(snapshot.chunks()), self._stopwatch, on_end)
+
+    def adopt(self, snapshot: Snapshot) -> None:
+        """Make the snapshot that has just been loaded the newest one."""
         self.snapshot = snapshot
         self.store.remove_older(snapshot.index)
-        return True
 
     def replaced(self) -> None:
         """Release the journal's old entries after the leader's snapshot has replaced the state and the log."""
@@ -288,6 +284,8 @@ class SnapshotTransfer:
         self._config = config
         self._outgoing: dict[int, _Outgoing] = {}
         self._incoming: _Incoming | None = None
+        self._loading: LoadJob | None = None
+        """The job that is loading the first snapshot of this replica."""
         self.refused = 0
         """The number of received snapshots that were damaged or could not be loaded."""
         self.installed = 0
@@ -319,6 +317,11 @@ class SnapshotTransfer:
     def confirmed_bytes(self, peer: int) -> int:
         transfer = self._outgoing.get(peer)
         return transfer.acknowledged if transfer else 0
+
+    def is_delivered(self, peer: int) -> bool:
+        """Return whether `peer` has confirmed the whole snapshot, and is loading it."""
+        transfer = self._outgoing.get(peer)
+        return transfer is not None and transfer.acknowledged == transfer.snapshot.size
 
     def accepted(self, peer: int) -> None:
         self._outgoing.pop(peer, None)
@@ -385,9 +388,16 @@ class SnapshotTransfer:
     # Follower side.
 
     def ask(self, peer: int, now: float) -> None:
-        """Tell the leader that this replica has no state, and whether it can receive a snapshot now."""
+        """Tell the leader that this replica has no state, and whether it can receive a snapshot now.
+
+        While it is loading a snapshot, it confirms that snapshot instead.
+        """
         replica, last = self._replica, self._tombstone
-        replica.send(peer, NeedSnapshot(replica.group, replica.term, last.index, last.term, self.has_turn(now)))
+        if self._loading is None:
+            replica.send(peer, NeedSnapshot(replica.group, replica.term, last.index, last.term, self.has_turn(now)))
+        else:
+            snapshot = self._loading.snapshot
+            replica.send(peer, SnapshotProgress(replica.group, replica.term, snapshot.index, snapshot.size, False))
 
     def has_turn(self, now: float) -> bool:
         """Return whether this replica may receive its first snapshot now.
@@ -404,7 +414,7 @@ class SnapshotTransfer:
         replica = self._replica
         if not self._elections.follow(peer, message.term, now):
             return
-        if not replica.has_state and not (self.is_admitted(message) and self.has_turn(now)):
+        if not replica.has_state and not (self._loading is None and self.is_admitted(message) and self.has_turn(now)):
             self.ask(peer, now)
             return
         if self.not_newer(message):
@@ -421,7 +431,7 @@ class SnapshotTransfer:
             if not replica.has_state:
                 replica.host.snapshot_turn.extend(now)
             if incoming.offset == message.size:
-                self._complete(peer, message, incoming, now)
+                self._complete(peer, message, incoming)
                 return
             self._report(peer, message, incoming.offset, resend=False)
         elif message.offset > incoming.offset or not whole:
@@ -455,8 +465,11 @@ class SnapshotTransfer:
             self._drop_incoming()
 
     def close(self) -> None:
-        """Discard a partly received snapshot, because the replica is being deleted."""
+        """Discard a partly received or loaded snapshot, because the replica is being deleted."""
         self._drop_incoming()
+        if self._loading is not None:
+            self._loading.abort()
+            self._loading = None
         self._replica.host.snapshot_turn.release(self._replica.group)
 
     def _drop_incoming(self) -> None:
@@ -464,27 +477,54 @@ class SnapshotTransfer:
             self._incoming.writer.abort()
             self._incoming = None
 
-    def _complete(self, peer: int, message: SnapshotChunk, incoming: _Incoming, now: float) -> None:
+    def _complete(self, peer: int, message: SnapshotChunk, incoming: _Incoming) -> None:
+        """Load a snapshot that has arrived. A replica that has state does that at once, because it applies entries."""
         self._incoming = None
-        if not self.verify_and_restore(incoming):
-            self.refused += 1
-            self._report(peer, message, 0, resend=True)
+        snapshot = self.verified(incoming)
+        if snapshot is None:
+            self._refuse(peer, message.index)
             return
         replica = self._replica
-        replica.log.restart_at(message.index, message.snapshot_term)
-        replica.engine.committed(message.index)
-        replica.log.applied_index = message.index
+        job = self._compaction.load(snapshot, partial(self._loaded, peer))
+        if replica.has_state:
+            while not job.step(inf):
+                pass
+        else:
+            self._loading = job
+            replica.host.begin_loading(job)
+
+    def verified(self, incoming: _Incoming) -> Snapshot | None:
+        """Verify and store the received snapshot. Return None if it is damaged."""
+        try:
+            return incoming.writer.finish()
+        except SnapshotDamaged:
+            return None
+
+    def _refuse(self, peer: int, index: int) -> None:
+        replica = self._replica
+        self.refused += 1
+        replica.send(peer, SnapshotProgress(replica.group, replica.term, index, 0, True))
+
+    def _loaded(self, peer: int, snapshot: Snapshot, is_loaded: bool) -> None:
+        replica, index = self._replica, snapshot.index
+        self._loading = None
+        replica.host.wake(replica.group)
+        if not is_loaded:
+            snapshot.discard()
+            self._refuse(peer, index)
+            return
+        self._compaction.adopt(snapshot)
+        replica.log.restart_at(index, snapshot.term)
+        replica.engine.committed(index)
+        replica.log.applied_index = index
         replica.log.start_voters(self._compaction.voters())
         replica.has_state = True
         replica.check_caught_up()
         replica.host.snapshot_turn.release(replica.group)
         replica.note_change()
-        replica.durability.installed(message.index)
-        replica.durability.match(message.term, message.index)
+        replica.durability.installed(index)
+        # The leader may have changed meanwhile, but every later leader has the committed entries too.
+        replica.durability.match(replica.term, index)
         replica.ack_due = True
         self.installed += 1
         self._compaction.replaced()
-
-    def verify_and_restore(self, incoming: _Incoming) -> bool:
-        """Verify, store and load the received snapshot. Return False, with nothing changed, if that fails."""
-        return self._compaction.adopt(incoming.writer)

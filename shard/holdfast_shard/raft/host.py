@@ -14,6 +14,7 @@ import msgspec
 from .compaction import SnapshotJob
 from .interface import Applied, Proposal, ReplicaConfig, ReplicaHalted, StateMachine
 from .links import Link
+from .loading import LoadJob
 from .member import ReplicaHost
 from .messages import (
     Beat,
@@ -118,7 +119,7 @@ class MultiRaftHost(ReplicaHost):
 
         They are sent with this node's own heartbeats, because a separate message would cost both nodes an extra turn.
         """
-        self.jobs: list[SnapshotJob] = []
+        self.jobs: list[SnapshotJob | LoadJob] = []
         """The snapshot jobs that were created since the last `take_snapshot_jobs`."""
         self._led = 0
         """The number of groups that this node leads."""
@@ -498,7 +499,7 @@ class MultiRaftHost(ReplicaHost):
         changed, self.changed = self.changed, set()
         return changed
 
-    def take_snapshot_jobs(self) -> list[SnapshotJob]:
+    def take_snapshot_jobs(self) -> list[SnapshotJob | LoadJob]:
         """Return and clear the new snapshot jobs. Call `step` on each job between turns until it returns True."""
         jobs, self.jobs = self.jobs, []
         return jobs
@@ -552,6 +553,9 @@ class MultiRaftHost(ReplicaHost):
         job = self.replicas[group].compaction.begin()
         if job is not None:
             self.jobs.append(job)
+
+    def begin_loading(self, job: LoadJob) -> None:
+        self.jobs.append(job)
 
     def is_deleting(self, group: int) -> bool:
         return group in self._deleting

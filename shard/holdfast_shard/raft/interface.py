@@ -34,6 +34,9 @@ class StateMachine(Protocol):
     def restore(self, chunks: Iterable[bytes]) -> None:
         """Replace the whole state with an export. If the data is invalid, raise ValueError and keep the old state."""
 
+    def load(self, chunks: Iterable[bytes]) -> Iterator[None]:
+        """Do the same as `restore`, but yield after each small piece of work. Only the last piece changes the state."""
+
 
 class Role(enum.Enum):
     FOLLOWER = "follower"

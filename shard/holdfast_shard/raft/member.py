@@ -6,6 +6,7 @@ from abc import ABC, abstractmethod
 from typing import Final
 
 from .engine import Engine
+from .loading import LoadJob
 from .log import Durability, Log
 from .messages import GroupMessage
 from .snapshot_turn import SnapshotTurn
@@ -36,6 +37,8 @@ class ReplicaHost(ABC):
     def wake_at(self, group: int, at: float) -> None: ...
     @abstractmethod
     def begin_snapshot(self, group: int) -> None: ...
+    @abstractmethod
+    def begin_loading(self, job: LoadJob) -> None: ...
     @abstractmethod
     def is_deleting(self, group: int) -> bool: ...
     @abstractmethod

@@ -74,9 +74,9 @@ class Reconfiguration:
             caught_up = self._replication.caught_up(node)
             if caught_up != learner.caught_up:
                 replica.note_change()
-            # A large snapshot takes minutes to write. If the learner were dropped meanwhile and added again, it would
-            # need a newer snapshot, and would never receive one.
-            if caught_up or position > learner.position or self._replication.is_preparing(node):
+            # A large snapshot takes minutes to write and to load. If the learner were dropped meanwhile and added
+            # again, it would need a newer snapshot, and would never receive one.
+            if caught_up or position > learner.position or self._replication.awaits_snapshot_job(node):
                 learner.advanced_at = now
             learner.position, learner.caught_up = position, caught_up
             if now - learner.advanced_at >= LEARNER_STALL_S:

@@ -174,9 +174,9 @@ class Replication:
         responds = progress.heard_at > self._checked_at - self._config.election_min_s
         return responds and progress.match >= self._recent_commit
 
-    def is_preparing(self, peer: int) -> bool:
-        """Return whether `peer` is waiting for this leader to finish writing a snapshot."""
-        return self.progress[peer].state is Sending.PREPARING
+    def awaits_snapshot_job(self, peer: int) -> bool:
+        """Return whether this leader is writing a snapshot for `peer`, or `peer` is loading one."""
+        return self.progress[peer].state is Sending.PREPARING or self._snapshot_transfer.is_delivered(peer)
 
     def catching_up_from(self) -> list[int]:
         """Return the index of each snapshot in transit, and the match index of each learner that is not being sent
@@ -384,8 +384,10 @@ class Replication:
             self.need_all()
         if message.ready:
             progress.snapshot_from = max(progress.snapshot_from or last, lowest)
-            if self._snapshot_transfer.index_sent_to(peer) >= progress.snapshot_from:
-                self._snapshot_transfer.nudge(peer, 0)
+            # A follower that asks after it has confirmed a whole snapshot has lost that snapshot.
+            transfer = self._snapshot_transfer
+            if transfer.index_sent_to(peer) >= progress.snapshot_from and not transfer.is_delivered(peer):
+                transfer.nudge(peer, 0)
                 return
         self._snapshot_transfer.lost(peer)
         progress.state = Sending.PREPARING if message.ready else Sending.PAUSED

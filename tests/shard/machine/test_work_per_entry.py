@@ -212,3 +212,12 @@ def test_memory_of_a_waiting_claim_is_proportional_to_its_lock_names(cluster, on
     before = bytes_of(cluster.machine, 1)
     assert one.op(Kind.CLAIM, wait=5000, options=Options(cursor="\n".join(names))).status == Status.QUEUED
     assert bytes_of(cluster.machine, 1) - before < sum(2 * len(name) + 110 for name in names)
+
+
+def test_snapshot_is_loaded_row_by_row_and_takes_effect_at_the_end(cluster, one) -> None:
+    many(one, Kind.ACQUIRE, "{q}/#")
+    loaded = LockMachine(GENESIS)
+    indices = [loaded.applied_index for _ in loaded.load(list(cluster.machine.export()))]
+    assert len(indices) > MANY
+    assert set(indices) == {LockMachine(GENESIS).applied_index}
+    assert loaded.rows_digest() == cluster.machine.rows_digest()

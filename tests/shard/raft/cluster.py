@@ -54,6 +54,13 @@ class Recorder:
             raise ValueError("bad snapshot") from error
         self.rows = rows
 
+    def load(self, chunks: Iterable[bytes]) -> Iterator[None]:
+        read = []
+        for chunk in chunks:
+            read.append(chunk)
+            yield
+        self.restore(read)
+
 
 class Node:
     def __init__(self, number: int) -> None:

@@ -198,3 +198,52 @@ def test_learner_is_kept_while_the_leader_writes_a_snapshot_that_takes_long() ->
     cluster.snapshot_jobs = True
     cluster.run_until(lambda: cluster.replica(1).learners[2])
     assert cluster.replica(1).compaction.taken == 1
+
+
+def loading_newcomer(voters: int = 1, config: ReplicaConfig = SMALL):
+    """Return a cluster whose last node has received its first snapshot, and the job that is to load it."""
+    cluster = Cluster(voters, spare=1, config=config)
+    cluster.put(b"before")
+    newcomer = cluster.nodes[voters + 1]
+    cluster.snapshot_jobs = False
+    begin_teaching(cluster, newcomer.number)
+    leader = cluster.elect().host
+    cluster.run_until(lambda: bool(leader.jobs))
+    assert leader.take_snapshot_jobs()[0].step(1.0)
+    cluster.run_until(lambda: bool(newcomer.host.jobs))
+    (job,) = newcomer.host.take_snapshot_jobs()
+    cluster.snapshot_jobs = True
+    return cluster, job
+
+
+def test_learner_is_kept_while_it_loads_its_first_snapshot_between_turns() -> None:
+    cluster, job = loading_newcomer(config=SLOW)
+    cluster.put(b"after")
+    cluster.run(2 * LEARNER_STALL_S)
+    assert (cluster.replica(1).learners, cluster.replica(2).has_state) == ({2: False}, False)
+    assert job.step(1.0)
+    cluster.settle()
+    assert cluster.machine(2).payloads() == [b"before", b"after"]
+    assert cluster.replica(2).snapshot_transfer.installed == 1
+
+
+def test_loading_continues_under_the_next_leader() -> None:
+    cluster, job = loading_newcomer(3)
+    cluster.crash(cluster.elect().number)
+    cluster.put(b"after")
+    cluster.elect().host.set_learners(1, [4], cluster.now)
+    cluster.run(1.0)
+    assert job.step(1.0)
+    cluster.settle()
+    assert cluster.machine(4).payloads() == [b"before", b"after"]
+
+
+def test_replica_that_is_deleted_while_it_loads_receives_the_snapshot_again() -> None:
+    cluster, job = loading_newcomer()
+    cluster.run(1.0)
+    deleted = cluster.machine(2)
+    cluster.remove_replica(2)
+    cluster.add_replica(2)
+    assert job.step(1.0)
+    cluster.settle()
+    assert (deleted.payloads(), cluster.machine(2).payloads()) == ([], [b"before"])

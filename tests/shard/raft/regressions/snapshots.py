@@ -10,6 +10,7 @@ import msgspec
 from holdfast_shard.raft.compaction import SnapshotTransfer
 from holdfast_shard.raft.log import NO_OP, Log
 from holdfast_shard.raft.messages import (
+    Ack,
     SnapshotChunk,
     decode,
     encode,
@@ -51,14 +52,15 @@ def _damage(message: bytes) -> bytes:
     return encode(msgspec.structs.replace(bundle, messages=parts))
 
 
-def _install_unseen(self: SnapshotTransfer, incoming: Any) -> bool:
+def _install_unseen(self: SnapshotTransfer, incoming: Any) -> None:
     incoming.writer.abort()
-    return True
+    replica = self._replica
+    replica.send(replica.leader, Ack(replica.group, replica.term, incoming.identity[0]))
 
 
 @row(
     "a damaged snapshot is not acknowledged",
-    patch(SnapshotTransfer, "verify_and_restore", _install_unseen),
+    patch(SnapshotTransfer, "verified", _install_unseen),
 )
 def damaged_snapshot_changes_nothing() -> None:
     cluster, leader, late = _laggard()
