@@ -19,6 +19,7 @@ import typer
 
 from holdfast._transport.discovery import Credentials, announce
 from holdfast.cluster import ClusterError, LocalCluster, Shape
+from holdfast.protocol.cluster import ClusterInfo
 from holdfast.protocol.installation import uncompiled_advice
 from holdfast.protocol.tls import CA_VARIABLE
 from holdfast.protocol.typed import typed_path
@@ -165,7 +166,8 @@ async def _serve(cluster: LocalCluster, kept: Path | None) -> int:
     stopping = asyncio.Event()
     handle(asyncio.get_running_loop(), STOPPING, lambda number: stopping.set())
     # Print the banner only now, when a stop signal already leads to a clean exit.
-    _print_banner(cluster, kept)
+    async with cluster.admin() as admin:
+        _print_banner(cluster, await admin.cluster(), kept)
     running = cluster.pids
     while not stopping.is_set():
         with contextlib.suppress(TimeoutError):
@@ -179,10 +181,10 @@ async def _serve(cluster: LocalCluster, kept: Path | None) -> int:
     return Exit.OK
 
 
-def _print_banner(cluster: LocalCluster, kept: Path | None) -> None:
-    shape, me = cluster.shape, _program()
+def _print_banner(cluster: LocalCluster, state: ClusterInfo, kept: Path | None) -> None:
+    nodes, shape, me = len(state.nodes), state.wanted, _program()
     print(
-        f"Holdfast is up: {shape.nodes} nodes, {shape.groups} lock groups of {shape.replicas} replicas, router on "
+        f"Holdfast is up: {nodes} nodes, {shape.groups} lock groups of {shape.replicas} replicas, router on "
         f"{cluster.url.partition('://')[2]}.\n\n"
         f"In a browser: {cluster.http_url}/console\n"
         f"  Sign in with HOLDFAST_OPERATOR_KEY (below) to see everything, including the Cluster and Tenants pages.\n"

@@ -14,6 +14,7 @@ from pathlib import Path
 import msgspec
 
 from holdfast.protocol.frames import UNREADABLE
+from holdfast.protocol.messages import NodeRecord
 from holdfast.protocol.redact import redacted
 from holdfast.protocol.typed import file_text
 
@@ -46,13 +47,21 @@ class Shape(msgspec.Struct, frozen=True):
     """The number of replicas of each lock group: 1, 3 or 5."""
 
 
+class LocalNode(msgspec.Struct, frozen=True):
+    name: str
+    """The name of the node's data directory and log file."""
+    address: str
+
+
 class Known(msgspec.Struct):
-    """The contents of ``local.json``: the keys and shape that were recorded when the cluster was formed."""
+    """The contents of ``local.json``: the keys and shape with which the cluster was formed, and later nodes."""
 
     api_key: str
     operator_key: str
     shape: Shape
     formation: str = "formation.json"
+    joined: dict[int, LocalNode] = {}
+    """The nodes that have joined since, by number."""
 
     def __repr__(self) -> str:
         return redacted(self, "api_key", "operator_key")
@@ -60,11 +69,31 @@ class Known(msgspec.Struct):
 
 class _Formed(msgspec.Struct):
     cluster: str
+    nodes: list[NodeRecord]
 
 
 def cluster_of(formation: Path) -> str:
     """Return the cluster id from a formation file. Raises ``OSError``."""
-    return msgspec.json.decode(file_text(formation.read_bytes()), type=_Formed).cluster
+    return _read(formation).cluster
+
+
+def _read(formation: Path) -> _Formed:
+    return msgspec.json.decode(file_text(formation.read_bytes()), type=_Formed)
+
+
+def nodes_of(directory: Path, known: Known) -> dict[int, LocalNode]:
+    """Return the cluster's nodes by number, except those that a later node has replaced under the same address.
+
+    Raises :class:`ClusterError` if the formation cannot be read.
+    """
+    path = directory / known.formation
+    try:
+        first = {each.node: LocalNode(f"node-{each.node}", each.address) for each in _read(path).nodes}
+    except (OSError, *UNREADABLE) as error:
+        raise ClusterError(f"cannot read {path}: {error}") from None
+    nodes = first | known.joined
+    owners = {node.address: number for number, node in sorted(nodes.items())}
+    return {number: nodes[number] for number in sorted(owners.values())}
 
 
 def opened(directory: Path, shape: Shape | None) -> Known | None:
@@ -104,13 +133,18 @@ def formed(directory: Path, shape: Shape, addresses: Sequence[str]) -> Known:
         raise ClusterError(done.stderr.strip() or f"forming the cluster failed with exit code {done.returncode}")
     said = json.loads(done.stdout)
     known = Known(said["api_key"], said["operator_key"], shape)
+    save(directory, known)
+    return known
+
+
+def save(directory: Path, known: Known) -> None:
+    """Write ``local.json`` atomically."""
     part = directory / f"{_KNOWN}.part"
     with os.fdopen(os.open(part, os.O_CREAT | os.O_TRUNC | os.O_WRONLY, 0o600), "wb") as file:
         file.write(msgspec.json.encode(known))
         file.flush()
         os.fsync(file.fileno())
     part.replace(directory / _KNOWN)
-    return known
 
 
 def _say(shape: Shape) -> str:

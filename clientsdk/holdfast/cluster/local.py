@@ -9,7 +9,7 @@ import tempfile
 import time
 from pathlib import Path
 from types import TracebackType
-from typing import Self
+from typing import Any, Self
 
 from holdfast._transport import confinement
 from holdfast._transport.url import Address
@@ -19,7 +19,7 @@ from holdfast.protocol.errors import HoldfastError
 from holdfast.protocol.installation import install_command
 from holdfast.protocol.tls import CA_VARIABLE, client_context
 
-from .forming import ClusterError, Known, Shape, cluster_of, formed, free_ports, opened
+from .forming import ClusterError, Known, LocalNode, Shape, cluster_of, formed, free_ports, nodes_of, opened, save
 from .guardian_client import Guardian
 from .server_process import ServerFailed, ServerProcess
 from .status import ClusterStatus, fetch_status
@@ -27,6 +27,8 @@ from .status import ClusterStatus, fetch_status
 START_TIMEOUT_S = 30.0
 STOP_TIMEOUT_S = 5.0
 ROUTER = "router"
+REMOVED = "has been removed from cluster"
+"""The words by which a node's last message shows that it has exited because of ``holdfast node remove``."""
 
 
 class LocalCluster:
@@ -198,13 +200,12 @@ class LocalCluster:
                 self._certify()
             self._guardian = Guardian()
             (self.directory / "logs").mkdir(mode=0o700, exist_ok=True)
-            self._nodes = {number: self._node(number) for number in range(1, self.shape.nodes + 1)}
+            self._nodes = {number: self._node(number, node.name) for number, node in self._local_nodes().items()}
             for process in self._nodes.values():
                 process.start()
             self._start_router(deadline)
             confinement.admit(self.address, self.api_key, self.operator_key)
-            for process in self._nodes.values():
-                process.await_listening(deadline)
+            self._await_nodes(deadline)
             self.ready(deadline - time.monotonic(), all_nodes=True)
         except ServerFailed as error:
             self.stop()
@@ -213,12 +214,21 @@ class LocalCluster:
             self.stop()
             raise
 
+    def _await_nodes(self, deadline: float) -> None:
+        for number, process in list(self._nodes.items()):
+            try:
+                process.await_listening(deadline)
+            except ServerFailed as error:
+                if REMOVED not in str(error).rpartition("\n")[2]:
+                    raise
+                self._nodes.pop(number).kill()
+
     def ready(self, timeout_s: float = START_TIMEOUT_S, *, all_nodes: bool = False) -> None:
         """Wait until the router reports a ready leader for every group.
 
         Args:
             timeout_s: The seconds to wait.
-            all_nodes: Whether to also wait until every node responds to the router.
+            all_nodes: Whether to also wait until every node of this object responds to the router.
 
         Raises:
             ClusterError: The timeout elapsed. The message includes the end of each server's log.
@@ -240,7 +250,7 @@ class LocalCluster:
         groups = set(range(self.shape.groups + 1)) - status.leaders().keys()
         if groups:
             return f"groups {sorted(groups)} have no leader"
-        silent = [node.node for node in status.nodes if not node.up]
+        silent = [node.node for node in status.nodes if not node.up and node.node in self._nodes]
         return f"nodes {silent} do not respond" if silent and all_nodes else ""
 
     def stop(self) -> None:
@@ -269,6 +279,44 @@ class LocalCluster:
 
     def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, at: TracebackType | None) -> None:
         self.stop()
+
+    # Growing.
+
+    def add_node(self, join_token: str, *, replaces: int | None = None, timeout_s: float = START_TIMEOUT_S) -> int:
+        """Start a node with an empty data directory, and wait until it has joined. Replicas move to it afterwards.
+
+        Args:
+            join_token: A token from :meth:`holdfast.admin.Admin.create_join_token`.
+            replaces: The number of a stopped node. The new node takes over its address, and so replaces it.
+            timeout_s: The seconds to wait.
+
+        Returns:
+            The number of the new node.
+
+        Raises:
+            ClusterError: The node was refused, or did not join in time.
+        """
+        known, nodes = self._formed(), self._local_nodes()
+        address = self.node_addresses(1)[0] if replaces is None else nodes[replaces].address
+        # The cluster chooses the number, so the directory cannot be named after it.
+        name = Path(tempfile.mkdtemp(prefix="joined-", dir=self.directory)).name
+        process = self._node(max(nodes) + 1, name)
+        usual = list(process.arguments)
+        with tempfile.NamedTemporaryFile("w", dir=self.directory) as token:
+            print(join_token, file=token, flush=True)
+            process.arguments += ["--advertise", address, *self._join_option(), "--join-token-file", token.name]
+            try:
+                number = int(self._again(process, timeout_s)["node"])
+            except BaseException:
+                process.kill()
+                raise
+        process.name, process.arguments = f"node {number}", usual
+        self._nodes[number], known.joined[number] = process, LocalNode(name, address)
+        save(self.directory, known)
+        self.router.arguments = self._router_command()
+        if replaces in self._nodes:
+            self._nodes.pop(replaces).kill()
+        return number
 
     # Fault injection.
 
@@ -308,18 +356,18 @@ class LocalCluster:
         """
         self._again(self.router, timeout_s)
 
-    def _again(self, process: ServerProcess, timeout_s: float) -> None:
+    def _again(self, process: ServerProcess, timeout_s: float) -> dict[str, Any]:
         process.kill()
         process.start()
         try:
-            process.await_listening(time.monotonic() + timeout_s)
+            return process.await_listening(time.monotonic() + timeout_s)
         except ServerFailed as error:
             raise ClusterError(str(error), port_taken=error.code == 5) from None
 
     # Hooks for subclasses.
 
     def node_addresses(self, count: int) -> list[str]:
-        """Return ``count`` addresses for the nodes of a new cluster. Override this to choose other local addresses."""
+        """Return ``count`` addresses for new nodes. Override this to choose other local addresses."""
         return [f"127.0.0.1:{port}" for port in free_ports(count)]
 
     def node_prefix(self, number: int) -> list[str]:
@@ -345,25 +393,32 @@ class LocalCluster:
     def _processes(self) -> list[ServerProcess]:
         return [*([self._router] if self._router is not None else []), *self._nodes.values()]
 
-    def _node(self, number: int) -> ServerProcess:
-        data = self.directory / f"node-{number}"
-        arguments = ["holdfast_shard", "node", "--data", str(data), *self._tls_of(f"node-{number}")]
+    def _local_nodes(self) -> dict[int, LocalNode]:
+        return nodes_of(self.directory, self._formed())
+
+    def _join_option(self) -> list[str]:
+        return ["--join", ",".join(node.address for node in self._local_nodes().values())]
+
+    def _node(self, number: int, name: str) -> ServerProcess:
+        certificate = name if number <= self.shape.nodes else "node"
+        arguments = ["holdfast_shard", "node", "--data", str(self.directory / name), *self._tls_of(certificate)]
         arguments += [*self._exporting, *self.node_arguments(number)]
-        name, prefix = f"node {number}", self.node_prefix(number)
-        return ServerProcess(name, arguments, self._log(f"node-{number}"), self.guardian, prefix)
+        return ServerProcess(f"node {number}", arguments, self._log(name), self.guardian, self.node_prefix(number))
+
+    def _router_command(self) -> list[str]:
+        arguments = ["holdfast_router", "--formation", str(self.formation), *self._tls_of("router")]
+        arguments += [*(self._join_option() if self._formed().joined else ()), *self._exporting, *self._sampling]
+        fronts = ["--http", self._http, "--grpc", self.grpc_address]
+        return [*arguments, *self.router_arguments(), *fronts, "--listen", join_address(self._host, self._port)]
 
     def _start_router(self, deadline: float) -> None:
-        arguments = ["holdfast_router", "--formation", str(self.formation), *self._tls_of("router")]
-        arguments += [*self._exporting, *self._sampling]
-        fronts = ["--http", self._http, "--grpc", self.grpc_address]
-        arguments += [*self.router_arguments(), *fronts, "--listen", join_address(self._host, self._port)]
-        self._router = ServerProcess(ROUTER, arguments, self._log(ROUTER), self.guardian)
+        self._router = ServerProcess(ROUTER, self._router_command(), self._log(ROUTER), self.guardian)
         self._router.start()
         said = self._router.await_listening(deadline)
         # Record the actual ports, so that a restarted router listens where its clients expect it.
         self._port = split_address(said["address"])[1]
         self._http, self.grpc_address = said["http"], said["grpc"]
-        self._router.arguments[-5::2] = [self._http, self.grpc_address, join_address(self._host, self._port)]
+        self._router.arguments = self._router_command()
 
     def _tls_of(self, name: str) -> list[str]:
         if not self._tls:
