@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Coroutine
 from functools import partial
 from itertools import zip_longest
 from typing import Any, Literal, NamedTuple
 
 from holdfast.cluster import Shape
 from holdfast.protocol.cluster import ClusterInfo
+from holdfast_shard.machine import META_GROUP
 
 from .stage import TIMEOUT_S, Stage
 
@@ -30,6 +31,11 @@ DOWN_S = 2.0
 """The time for which a killed node stays down. It is long enough for the others to elect new leaders."""
 
 
+class Step(NamedTuple):
+    group: int
+    event: str
+
+
 class Case(NamedTuple):
     shape: Shape
     run: Callable[[Stage], Awaitable[None]]
@@ -41,23 +47,57 @@ async def change_replicas(stage: Stage) -> None:
             await stage.admin.set_cluster(replicas=after)
 
 
-async def kill_at_each_step(victim: Victim, stage: Stage) -> None:
+async def replace_dead_node(stage: Stage) -> None:
+    dead = (await stage.settled()).groups[META_GROUP].leader
+    async with stage.change("the controller's node dies", is_planned=False):
+        stage.cluster.kill(dead)
+        await asyncio.sleep(DOWN_S)
+    async with stage.change("replace the dead node", nodes=3):
+        await stage.add_node(replaces=dead)
+
+
+async def grow(stage: Stage) -> None:
+    async with stage.change("3 to 6 nodes", nodes=6):
+        for _ in range(3):
+            await stage.add_node()
+
+
+async def remove_node(stage: Stage) -> None:
+    leaving = (await stage.settled()).groups[META_GROUP].leader
+    async with stage.change("remove the controller's node", nodes=3):
+        await stage.admin.remove_node(leaving)
+
+
+async def kill_in_lock_group(victim: Victim, stage: Stage) -> None:
+    """Go from 3 to 5 replicas and back, until the victim has been killed at every step."""
+    grow, shrink = (partial(stage.admin.set_cluster, replicas=count) for count in (5, 3))
     for adding, removing in zip_longest(ADDING, REMOVING):
-        await kill_at(stage, victim, adding, replicas=5)
+        await kill_at(stage, "3 to 5 replicas", grow, victim, Step(1, adding))
         if removing:
-            await kill_at(stage, victim, removing, replicas=3)
+            await kill_at(stage, "5 to 3 replicas", shrink, victim, Step(1, removing))
         else:
-            await stage.admin.set_cluster(replicas=3)
+            await shrink()
 
 
-async def kill_at(stage: Stage, victim: Victim, event: str, replicas: int) -> None:
-    """Change the number of replicas, and kill the victim while the node that has logged the event is paused."""
+async def kill_in_meta_group(victim: Victim, stage: Stage) -> None:
+    """Replace one voter of the meta group after another, until the victim has been killed at every step."""
+    for event in ADDING:
+        await stage.add_node()
+        meta = (await stage.settled()).groups[META_GROUP]
+        remove = partial(stage.admin.remove_node, min(set(meta.voters) - {meta.leader}))
+        await kill_at(stage, "move a meta replica", remove, victim, Step(META_GROUP, event))
+
+
+async def kill_at(
+    stage: Stage, title: str, request: Callable[[], Coroutine[Any, Any, object]], victim: Victim, step: Step
+) -> None:
+    """Request a change, and kill the victim while the node that has logged the step is paused."""
     cluster, before = stage.cluster, await stage.settled()
-    cluster.pause_at(event)
-    title = f"to {replicas} replicas, {victim} killed after {event!r}"
+    cluster.pause_at(*step)
+    title = f"{title}, {victim} killed after {step.event!r}"
     async with stage.change(title, is_planned=False), asyncio.TaskGroup() as tasks:
         # The node may pause before the request has its response.
-        tasks.create_task(stage.admin.set_cluster(replicas=replicas))
+        tasks.create_task(request())
         async with cluster.paused() as (paused, record):
             node = node_of(victim, before, paused, record)
             cluster.kill(node)
@@ -69,14 +109,19 @@ def node_of(victim: Victim, before: ClusterInfo, paused: int, record: dict[str, 
     """Return the node that has the victim's role in the step that the node ``paused`` has logged as ``record``."""
     group = before.groups[record["group"]]
     if victim != "target":
-        return (group if victim == "source" else before.groups[0]).leader
+        return (group if victim == "source" else before.groups[META_GROUP]).leader
     changed = set(record.get("voters", group.voters)) ^ set(group.voters)
     return int(record.get("peer") or record.get("learner") or min(changed, default=paused))
 
 
 CASES = {
+    "replace": Case(Shape(nodes=3, groups=4), replace_dead_node),
+    "grow": Case(Shape(nodes=3, groups=4), grow),
+    "remove": Case(Shape(nodes=4, groups=4), remove_node),
     "replicas": Case(Shape(nodes=5, groups=4), change_replicas),
-    "kill-controller": Case(Shape(nodes=5, groups=1), partial(kill_at_each_step, "controller")),
-    "kill-source": Case(Shape(nodes=5, groups=1), partial(kill_at_each_step, "source")),
-    "kill-target": Case(Shape(nodes=5, groups=1), partial(kill_at_each_step, "target")),
+    "kill-controller": Case(Shape(nodes=5, groups=1), partial(kill_in_lock_group, "controller")),
+    "kill-source": Case(Shape(nodes=5, groups=1), partial(kill_in_lock_group, "source")),
+    "kill-target": Case(Shape(nodes=5, groups=1), partial(kill_in_lock_group, "target")),
+    "kill-meta-leader": Case(Shape(nodes=3, groups=1), partial(kill_in_meta_group, "controller")),
+    "kill-meta-target": Case(Shape(nodes=3, groups=1), partial(kill_in_meta_group, "target")),
 }

@@ -31,8 +31,8 @@ class Cluster(LocalCluster):
     def node_prefix(self, number: int) -> list[str]:
         return [sys.executable, str(PAUSING_NODE), str(self.directory)]
 
-    def pause_at(self, event: str) -> None:
-        (self.directory / "armed").write_text(event)
+    def pause_at(self, group: int, event: str) -> None:
+        (self.directory / "armed").write_text(f"{group} {event}")
 
     @asynccontextmanager
     async def paused(self) -> AsyncIterator[tuple[int, dict[str, Any]]]:
@@ -68,14 +68,23 @@ class Stage:
     changes: list[Change] = field(default_factory=list)
 
     @asynccontextmanager
-    async def change(self, title: str, *, is_planned: bool = True) -> AsyncIterator[None]:
-        """Measure the time from the start of the block until the cluster has settled after it."""
+    async def change(self, title: str, *, is_planned: bool = True, nodes: int | None = None) -> AsyncIterator[None]:
+        """Measure the time from the start of the block until the cluster has settled after it.
+
+        If ``nodes`` is given, the cluster must then have that many nodes, each of which is up and has a replica.
+        """
         began = time.monotonic()
         yield
-        await self.settled()
+        state = await self.settled()
+        if nodes is not None and [each.up and each.replicas > 0 for each in state.nodes] != [True] * nodes:
+            raise CaseFailed(f"the cluster should have {nodes} working nodes: {state}")
         self.changes.append(Change(title, began, time.monotonic() - began, is_planned))
         if is_planned:
             await asyncio.sleep(began + self.window_s - time.monotonic())
+
+    async def add_node(self, *, replaces: int | None = None) -> int:
+        token = (await self.admin.create_join_token()).token
+        return await asyncio.to_thread(self.cluster.add_node, token, replaces=replaces, timeout_s=TIMEOUT_S)
 
     async def settled(self) -> ClusterInfo:
         """Wait until the cluster has settled, and check that every lock group has the wanted number of voters."""

@@ -1,7 +1,7 @@
 """Runs a node that pauses after a chosen log event: ``pausing_node.py DIRECTORY PYTHON -m holdfast_shard …``.
 
-The file ``DIRECTORY/armed`` contains the event. The first node that logs it moves that file away, writes its log line
-and its process id to ``DIRECTORY/paused``, and does nothing more until that file is deleted.
+The file ``DIRECTORY/armed`` contains a group number and the event. The first node that logs it moves that file away,
+writes its log line and its process id to ``DIRECTORY/paused``, and does nothing more until that file is deleted.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ def pause_if_armed(directory: Path, line: str) -> None:
     armed, taken, paused = directory / "armed", directory / "taken", directory / "paused"
     record = json.loads(line)
     try:
-        if armed.read_text() != record["event"]:
+        if armed.read_text() != f"{record.get('group')} {record['event']}":
             return
         armed.rename(taken)
     except FileNotFoundError:
