@@ -97,6 +97,8 @@ class Msg(enum.IntEnum):
     This package interprets neither."""
     MEMBERS = 40
     """Node to node and node to router, at every change: :class:`holdfast.servers.address_book.Addresses`."""
+    WRITES = 41
+    """Node to node, from level 5 on: ``dict[str, int]``, the last synced write number of each identity."""
 
 
 class Role(enum.StrEnum):
@@ -134,6 +136,8 @@ class Hello(Struct, array_like=True):
     address: str = ""
     """The sending node's own address. A node that sets it accepts MEMBERS messages."""
     address_version: int = 0
+    writes: bytes = b""
+    """The body of a WRITES message, with the numbers of the two nodes only."""
 
     def __repr__(self) -> str:
         return redacted(self, "key")
@@ -159,6 +163,8 @@ class Welcome(Struct, array_like=True):
     """Whether the router accepts REJECTED messages."""
     members: bytes = b""
     """The body of a MEMBERS message. A node that sets it accepts such messages."""
+    writes: bytes = b""
+    """As in :class:`Hello`."""
 
     def __repr__(self) -> str:
         return redacted(self, "signing_key")

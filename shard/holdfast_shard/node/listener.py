@@ -40,6 +40,7 @@ from holdfast.servers.connections import Acceptor, NewConnections, host_of
 from .admission import Admission
 from .environment import Clocks
 from .members import Members
+from .old_copies import WriteNumbers
 from .relay import Relay
 from .senders import Sender
 from .service import GroupService, Told, read_group_request
@@ -85,6 +86,7 @@ class Listener:
         self,
         members: Members,
         admission: Admission,
+        writes: WriteNumbers,
         services: dict[int, GroupService],
         *,
         clock: Callable[[], float],
@@ -108,6 +110,7 @@ class Listener:
         connection that has begun with JOIN.
         """
         self._admission = admission
+        self._writes = writes
         self._node = members.record.node
         self._services = services
         self._clock = clock
@@ -369,8 +372,8 @@ class Listener:
         except HoldfastError as error:
             self._new.turn_away(connection, refusal_of(error))
             return
-        if self._admission.is_removed(hello):
-            self._new.log_refused(host_of(connection), f"node {hello.node} has been removed from the cluster")
+        if why := self._why_it_must_stop(hello):
+            self._new.log_refused(host_of(connection), why)
             self._welcome(connection, hello)
             connection.close()
             return
@@ -401,11 +404,23 @@ class Listener:
             connection.send(Msg.ROLES, 0, 0, encode(self._roles()))
             self._on_balancer(connection)
 
+    def _why_it_must_stop(self, hello: Hello) -> str:
+        """Return why the calling node gets only WELCOME, from which it learns that it must stop, or an empty string."""
+        if self._admission.is_removed(hello):
+            return f"node {hello.node} has been removed from the cluster"
+        if hello.role == Role.NODE:
+            try:
+                self._writes.admit(hello.node, hello.identity, hello.writes)
+            except HoldfastError as error:
+                return str(error)
+        return ""
+
     def _welcome(self, connection: Connection, hello: Hello) -> None:
         members = self._members
         welcome = Welcome(
             PROTOCOL_VERSION, hello.cluster, 0, self._node, members.record.identity, levels=KNOWN,
             wall_ms=self._clocks.wall_ms, members=members.encoded() if hello.levels[1] >= HARDENED else b"",
+            writes=self._writes.for_handshake(hello.node) if hello.role == Role.NODE else b"",
         )  # fmt: skip
         connection.send(Msg.WELCOME, 0, 0, encode(welcome))
 

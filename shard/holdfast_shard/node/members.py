@@ -121,10 +121,14 @@ class Members:
 
         A number above all known ones may belong to a node that has just joined, so it is accepted with any identity.
         """
-        known = self.layout.node(node)
+        known = self.identities().get(node)
         if known is None:
             return self.layout.last_node < node <= NODE_NUMBER_MAX
-        return identity == self._formation.replaced.get(node, known.identity)
+        return identity == known
+
+    def identities(self) -> dict[int, str]:
+        """Return the identity of each node's present disk."""
+        return {each.node: self._formation.replaced.get(each.node, each.identity) for each in self.layout.nodes}
 
     def meta_addresses(self) -> dict[int, str]:
         """Return the address of each node that may lead the meta group."""

@@ -13,7 +13,7 @@ from contextlib import suppress
 from functools import partial
 from typing import Final
 
-from holdfast.protocol.errors import BadMessage, VersionMismatch, WrongCluster
+from holdfast.protocol.errors import BadMessage, HoldfastError, VersionMismatch, WrongCluster
 from holdfast.protocol.frames import UNREADABLE
 from holdfast.protocol.levels import KNOWN
 from holdfast.protocol.limits import LINK_DIAL_S, PROTOCOL_VERSION
@@ -27,6 +27,7 @@ from ..formation import Formation
 from .environment import Clocks
 from .exchange import FAILURES, exchange, resolve_all, router_hello
 from .members import Members
+from .old_copies import WriteNumbers
 
 YIELD_S: Final = 0.5
 """The time for which the node with the lower number waits before it dials. Two connections that cross replace each
@@ -48,6 +49,7 @@ class Peers:
         *,
         tls: Certificates | None,
         members: Members,
+        writes: WriteNumbers,
         requires: Callable[[], int],
         clocks: Clocks,
         on_connected: Callable[[int], None],
@@ -63,6 +65,7 @@ class Peers:
         self._node = node
         self._tls = tls
         self._members = members
+        self._writes = writes
         self._requires = requires
         self._clocks = clocks
         self._on_connected = on_connected
@@ -70,7 +73,7 @@ class Peers:
         self.on_message = on_message
         self._live: dict[int, Connection] = {}
         self._informed: set[int] = set()
-        """The connected peers that accept MEMBERS messages."""
+        """The connected peers that accept MEMBERS and WRITES messages."""
         self._dialing: dict[int, asyncio.Task[None]] = {}
         self._unreached: set[int] = set()
         """The peers for which a failure to connect has been logged since their last connection."""
@@ -136,10 +139,10 @@ class Peers:
                     if welcome.members and self._members.is_member(welcome.node, welcome.identity):
                         self._members.learn(decode_addresses(welcome.members))
 
-    def publish(self, members: bytes) -> None:
-        """Send a MEMBERS message to the peers that accept it."""
+    def publish(self, kind: Msg, body: bytes) -> None:
+        """Send a MEMBERS or WRITES message to the peers that accept it."""
         for peer in sorted(self._informed):
-            self._live[peer].send(Msg.MEMBERS, 0, 0, members)
+            self._live[peer].send(kind, 0, 0, body)
 
     def send(self, messages: dict[int, list[bytes]]) -> None:
         for peer, bundles in messages.items():
@@ -174,6 +177,7 @@ class Peers:
         self._absent_at.pop(peer, None)
         connection.receivers[Msg.PEER] = partial(self.on_message, peer)
         connection.receivers[Msg.MEMBERS] = partial(self._on_members, connection)
+        connection.receivers[Msg.WRITES] = partial(self._on_writes, connection)
         if is_informed:
             self._informed.add(peer)
         else:
@@ -189,6 +193,12 @@ class Peers:
             connection.abort(BadMessage(f"the peer sent invalid addresses: {error}"))
         else:
             self._members.learn(news)
+
+    def _on_writes(self, connection: Connection, group: int, request: int, body: bytes) -> None:
+        try:
+            self._writes.learn(body)
+        except HoldfastError as error:
+            connection.abort(error)
 
     def closed(self, peer: int, connection: Connection) -> None:
         if self._live.get(peer) is connection:
@@ -213,6 +223,7 @@ class Peers:
                     " upgrade the peer to this node's release"
                 )
             members.book.welcomed(peer, dialer.address, welcome, members.learn)
+            self._writes.admit(peer, welcome.identity, welcome.writes)
             if self._dialing.get(peer) is not task:
                 # The WELCOME changed the peer's address, or the peer's own connection arrived first.
                 connection.abort()
@@ -245,6 +256,7 @@ class Peers:
                 to=peer,
                 address=members.own.address,
                 address_version=members.own.version,
+                writes=self._writes.for_handshake(peer),
             ),
             tls=lambda: members.toward(peer, self._tls),
             on_welcome=on_welcome,

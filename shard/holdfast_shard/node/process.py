@@ -44,6 +44,7 @@ from .listener import Listener
 from .members import Members
 from .meta_duties import MetaDuties
 from .meta_group import announce
+from .old_copies import OldCopy, WriteNumbers
 from .peers import Peers
 from .quotas import UsageReporter
 from .readiness import why_incomplete, why_unready
@@ -92,7 +93,8 @@ class Node:
     the controller moves no leadership to or from this node. ``hints`` are further addresses at which to look for the
     cluster while no peer is connected.
 
-    The constructor and :meth:`serve` raise :class:`NodeRemoved` if the node has been removed from the cluster.
+    The constructor and :meth:`serve` raise :class:`NodeRemoved` if the node has been removed from the cluster, and
+    :class:`OldCopy` if a peer knows that the data directory is out of date.
     """
 
     def __init__(
@@ -137,11 +139,21 @@ class Node:
             on_layout=self._follow_layout,
         )
         self._check_membership(self.members.layout)
-        self.peers = Peers(
+        self._writes = WriteNumbers(
+            self.record.identity,
+            disk,
+            synced=lambda: self.engine.journal.durable,
+            identities=self.members.identities,
+            is_enabled=lambda: self.formation.requires >= HARDENED,
+            publish=lambda body: self.peers.publish(Msg.WRITES, body),
+            on_old_copy=self._fatal,
+        )
+        self.peers: Peers = Peers(
             self.formation,
             number,
             tls=tls,
             members=self.members,
+            writes=self._writes,
             requires=lambda: self.formation.requires,
             clocks=self.clocks,
             on_connected=self._peer_connected,
@@ -159,6 +171,7 @@ class Node:
             on_progress=self._progress,
             on_fatal=self._fatal,
         )
+        self._writes.check()
         self.peers.on_message = self.engine.receive
         note_journal(disk)
         if self.engine.journal.torn is not None:
@@ -190,6 +203,7 @@ class Node:
         self.listener = Listener(
             self.members,
             admission,
+            self._writes,
             self.engine.services,
             clock=self._now,
             tls=tls,
@@ -231,6 +245,7 @@ class Node:
         if port == 0 and not self._advertised:
             self.address = f"{host}:{address[1]}"
         self.members.start(self.address, self.clocks.wall_ms)
+        self._writes.start()
         self.peers.start()
         self.engine.wake()
         return address
@@ -319,6 +334,7 @@ class Node:
         if self._meta is not None:
             self._meta.close()
         self.members.close()
+        self._writes.close()
         self._joins.close()
         await self.peers.close()
         await self.listener.close()
@@ -402,7 +418,7 @@ class Node:
     def _fatal(self, error: BaseException) -> None:
         if self._failure is None:
             self._failure = error
-            if not isinstance(error, NodeRemoved):
+            if not isinstance(error, NodeRemoved | OldCopy):
                 log.critical("node failed and stops", extra={"why": repr(error)}, exc_info=error)
             self.engine.stop()
             self._stopping.set()
@@ -467,7 +483,7 @@ class Node:
         self.peers.redial(peer)
 
     def _publish_members(self, body: bytes) -> None:
-        self.peers.publish(body)
+        self.peers.publish(Msg.MEMBERS, body)
         self.listener.broadcast(Msg.MEMBERS, body, level=HARDENED)
 
     def _follow_nodes(self) -> None:

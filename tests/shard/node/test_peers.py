@@ -15,9 +15,16 @@ from holdfast.protocol.stream import Connection
 from holdfast_shard.formation import new_formation
 from holdfast_shard.node.environment import Clocks
 from holdfast_shard.node.members import Members
+from holdfast_shard.node.old_copies import WriteNumbers
 from holdfast_shard.node.peers import Peers
 from tests.simulation.disk import SimDisk
 from tests.support.ports import free_addresses
+
+
+def no_writes() -> WriteNumbers:
+    return WriteNumbers(
+        "", SimDisk(), synced=int, identities=dict, is_enabled=bool, publish=pytest.fail, on_old_copy=pytest.fail
+    )
 
 
 @pytest.mark.parametrize(("levels", "welcome"), [((OLDEST, NEWEST - 1), False), (KNOWN, True)])
@@ -38,7 +45,8 @@ async def test_peer_is_accepted_only_if_it_supports_cluster_level(levels: tuple[
         formation, formation.node(2), SimDisk(seed=0), on_moved=lambda peer: None, publish=lambda body: None
     )
     peers = Peers(
-        formation, 2, tls=None, members=members, requires=lambda: formation.requires,
+        formation, 2, tls=None, members=members, writes=no_writes(),
+        requires=lambda: formation.requires,
         clocks=Clocks(lambda: 0.0, lambda: 0.0), on_connected=lambda peer: came.put_nowait("taken"),
         on_disconnected=lambda peer: None, on_message=lambda peer, body: None,
     )  # fmt: skip
@@ -56,7 +64,8 @@ async def test_recovery_is_logged_if_the_unreachable_peer_connects_first(caplog)
         formation, formation.node(2), SimDisk(seed=0), on_moved=lambda peer: None, publish=lambda body: None
     )
     peers = Peers(
-        formation, 2, tls=None, members=members, requires=lambda: OLDEST, clocks=Clocks(lambda: 0.0, lambda: 0.0),
+        formation, 2, tls=None, members=members, writes=no_writes(),
+        requires=lambda: OLDEST, clocks=Clocks(lambda: 0.0, lambda: 0.0),
         on_connected=lambda peer: None, on_disconnected=lambda peer: None, on_message=lambda peer, body: None,
     )  # fmt: skip
     peers.start()
