@@ -6,7 +6,7 @@ import asyncio
 import socket
 import ssl
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager, suppress
+from contextlib import asynccontextmanager, nullcontext, suppress
 from pathlib import Path
 
 import pytest
@@ -21,6 +21,7 @@ from holdfast.protocol.tls import (
     LinkTls,
     TlsFiles,
     TlsUnusable,
+    any_node_name,
     dialling_context,
     names_shown,
     node_name,
@@ -93,7 +94,7 @@ async def test_mutual_tls_exposes_peer_names_and_delivers_first_message(made: Pa
             assert len(await heard.get()) == 100_000
             accepted = await server.accepted.get()
         assert router_name(CLUSTER) in names_shown(accepted.transport)
-        assert names_shown(connection.transport) == {node_name(1, CLUSTER), "node.holdfast"}
+        assert names_shown(connection.transport) == {node_name(1, CLUSTER), any_node_name(CLUSTER), "node.holdfast"}
         connection.abort()
         accepted.abort()
 
@@ -115,6 +116,15 @@ async def test_any_of_several_names_is_accepted_and_the_first_mismatch_is_report
         connection.abort()
         with pytest.raises(ssl.SSLCertVerificationError, match=first):
             await dial(server.address, certificates.toward(first, third))
+
+
+@pytest.mark.parametrize(("name", "is_node"), [("node", True), ("node-2", True), ("router", False)])
+async def test_every_node_certificate_and_no_other_has_the_shared_name(made: Path, name: str, is_node: bool) -> None:
+    async with listening(Certificates(files(made, name))) as server:
+        newcomer = Certificates(files(made, "node"))
+        with nullcontext() if is_node else pytest.raises(ssl.SSLCertVerificationError):
+            connection, _, _ = await dial(server.address, newcomer.toward_any_node(CLUSTER))
+            connection.abort()
 
 
 async def test_client_with_missing_or_foreign_certificate_is_rejected_and_reported(made: Path, tmp_path: Path) -> None:

@@ -42,9 +42,10 @@ def certs(
 ) -> int:
     """Create certificates for trying out TLS.
 
-    This creates a certificate authority (CA) and certificates for the nodes and routers of a cluster. client.pem is for
-    the operator's Prometheus, and reads the metrics of all tenants. Give tenants only tenant.pem and its key, which a
-    second CA signs: pass tenant-authority.pem to a router as --tls-client-ca.
+    This creates a certificate authority (CA) and certificates for the nodes and routers of a cluster. node.pem is for
+    all nodes that join later. client.pem is for the operator's Prometheus, and reads the metrics of all tenants. Give
+    tenants only tenant.pem and its key, which a second CA signs: pass tenant-authority.pem to a router as
+    --tls-client-ca.
 
     Run the command again to renew the certificates; servers reload them automatically. The private keys of the CAs stay
     in DIR, so move them to a safe place. docs/operations/tls.md lists the requirements for certificates from other CAs.

@@ -21,7 +21,7 @@ from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from holdfast.protocol._pem import certificates_in, key_in, read_file
 from holdfast.protocol.addresses import typed_host
-from holdfast.protocol.tls import TlsUnusable, node_name, router_name
+from holdfast.protocol.tls import TlsUnusable, any_node_name, node_name, router_name
 
 AUTHORITY: Final = "authority"
 TENANT_AUTHORITY: Final = "tenant-authority"
@@ -46,7 +46,9 @@ class _Signer:
 def make_certificates(
     directory: Path, cluster: str, nodes: Sequence[int], *, hosts: Sequence[str] = (), days: int = 365
 ) -> list[Path]:
-    """Write two CAs, and a certificate and key for each node, for ``router``, ``client`` and ``tenant``.
+    """Write two CAs, and a certificate and key for each node, and for ``node``, ``router``, ``client`` and ``tenant``.
+
+    ``node.pem`` is valid for any node. It is for those that join later, whose numbers are not known yet.
 
     ``authority.pem`` signs the certificates of the servers, and ``client.pem``, with which the operator's monitoring
     reads the metrics of all tenants. ``tenant-authority.pem`` signs ``tenant.pem``, which is for tenants' clients and
@@ -57,7 +59,7 @@ def make_certificates(
     Args:
         directory: The output directory, which is created if necessary.
         cluster: The cluster id.
-        nodes: The node numbers.
+        nodes: The numbers of the nodes that get a certificate of their own.
         hosts: The names and addresses, besides localhost, that clients use for routers.
         days: The validity period of the certificates.
 
@@ -76,8 +78,10 @@ def make_certificates(
     both = [ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH]
     local = ["localhost", "127.0.0.1", "::1"]
     made = [directory / f"{AUTHORITY}.pem"]
+    shared = [any_node_name(cluster), ANY_NODE]
     for node in nodes:
-        made += _issue(directory, f"node-{node}", signer, [node_name(node, cluster), ANY_NODE], both, days)
+        made += _issue(directory, f"node-{node}", signer, [node_name(node, cluster), *shared], both, days)
+    made += _issue(directory, "node", signer, shared, both, days)
     made += _issue(directory, "router", signer, [router_name(cluster), *local, *hosts], both, days)
     client = [ExtendedKeyUsageOID.CLIENT_AUTH]
     made += _issue(directory, "client", signer, [f"client.{cluster}.holdfast"], client, days)

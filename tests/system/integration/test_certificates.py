@@ -101,14 +101,14 @@ def test_node_accepts_certificates_of_routers_and_member_nodes(secured: LocalClu
     assert secured.authority is not None
     router = dialling(certificates, "router", secured.authority)
     assert first_answer(secured, 1, router, hello(secured))[0] == WELCOME
-    node = dialling(certificates, "node-2", secured.authority)
-    # A node calls the meta group as routers do.
-    assert first_answer(secured, 1, node, hello(secured))[0] == WELCOME
+    for name in ("node-2", "node"):
+        # A node calls the meta group as routers do.
+        assert first_answer(secured, 1, dialling(certificates, name, secured.authority), hello(secured))[0] == WELCOME
 
 
 @pytest.mark.parametrize(
     ("name", "role", "node"),
-    [("client", Role.ROUTER, 0), ("router", Role.NODE, 2), ("node-3", Role.NODE, 2), ("client", Role.ADMIN, 0)],
+    [("client", Role.ROUTER, 0), ("router", Role.NODE, 2), ("client", Role.ADMIN, 0)],
 )
 def test_certificate_for_wrong_name_is_rejected_despite_correct_secret(
     secured: LocalCluster, name: str, role: Role, node: int
@@ -120,11 +120,17 @@ def test_certificate_for_wrong_name_is_rejected_despite_correct_secret(
     assert f"is not valid for a {role}" in told.message
 
 
-def test_node_that_is_not_cluster_member_is_rejected(secured: LocalCluster, tmp_path: Path) -> None:
-    """The node's certificate is valid, but the meta group does not know the node."""
+def test_certificate_without_shared_name_is_valid_only_for_its_own_node_and_only_if_that_is_a_member(
+    secured: LocalCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The certificates have the names that release 0.4.0 gave them."""
+    monkeypatch.setattr("holdfast.cluster.certificates.any_node_name", lambda cluster: "node.holdfast")
     for file in ("authority.pem", "authority-key.pem"):
         (tmp_path / file).write_bytes((secured.directory / "tls" / file).read_bytes())
-    make_certificates(tmp_path, formation(secured)["cluster"], [9])
+    make_certificates(tmp_path, formation(secured)["cluster"], [3, 9])
+    context = dialling(tmp_path, "node-3", tmp_path / "authority.pem")
+    assert first_answer(secured, 1, context, hello(secured))[0] == WELCOME
+    assert "node-3" in refusal(first_answer(secured, 1, context, hello(secured, Role.NODE, 2))).message
     context = dialling(tmp_path, "node-9", tmp_path / "authority.pem")
     assert "node-9" in refusal(first_answer(secured, 1, context, hello(secured))).message
 
@@ -220,7 +226,7 @@ def test_certs_command_writes_certificates_and_reuses_ca(tmp_path: Path) -> None
     arguments = ["certs", "--formation", str(out / "formation.json"), "--out", str(made), "--host", "locks.example"]
     first = command(*arguments)
     assert first.returncode == 0, first.stderr
-    names = ["authority", "node-1", "router", "client", "tenant-authority", "tenant"]
+    names = ["authority", "node", "node-1", "router", "client", "tenant-authority", "tenant"]
     assert {path.name for path in made.glob("*.pem")} == {f"{n}.pem" for n in names} | {f"{n}-key.pem" for n in names}
     assert {path.stat().st_mode & 0o777 for path in made.glob("*-key.pem")} == {0o600}
     authority, node = (made / "authority.pem").read_bytes(), (made / "node-1.pem").read_bytes()
