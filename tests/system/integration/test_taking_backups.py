@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import ssl
 from pathlib import Path
 
 import pytest
@@ -12,10 +13,12 @@ import holdfast.admin
 import holdfast.sync
 from holdfast.cli.program import run_program
 from holdfast.cluster import LocalCluster, Shape
+from holdfast.fencing import TokenTooOld
 from holdfast.protocol.backup import OpenSnapshot, ReadSnapshot, decode_node_response
 from holdfast.protocol.frames import encode
 from holdfast.protocol.messages import Msg
 from tests.shard.node.processes import Caller, until_leads
+from tests.support.ports import free_addresses
 
 from . import running
 
@@ -56,6 +59,33 @@ def test_backup_has_every_confirmed_mark_online_after_failover_and_from_one_dire
             cluster.kill(node)
     assert running.formation(cluster)["secret"].encode() not in (tmp_path / "file").read_bytes()
     assert back_up(tmp_path / "offline", "--data", str(tmp_path / "data" / "node-2"))["marks"] == 301
+
+
+@pytest.mark.long
+@pytest.mark.timeout(120)
+async def test_cluster_whose_only_node_has_joined_over_tls_is_backed_up_and_restored(tmp_path: Path) -> None:
+    with LocalCluster(tmp_path / "data", shape=Shape(1, 2, 1), tls=True) as cluster:
+        trust, api_key = ssl.create_default_context(cafile=cluster.authority), cluster.api_key
+        async with holdfast.connect(cluster.url, api_key, tls=trust) as client, cluster.admin() as admin:
+            for at in range(20):
+                await client.gate(f"gate-{at}", 5)
+            cluster.add_node((await admin.create_join_token()).token)
+            await admin.remove_node(1)
+            assert (await admin.wait_until_settled(timeout=60)).settled
+        assert back_up(tmp_path / "online", **cluster.environment)["marks"] == 20
+    (joined,) = (tmp_path / "data").glob("joined-*")
+    assert back_up(tmp_path / "offline", "--data", str(joined))["marks"] == 20
+    new, servers = tmp_path / "new", running.Deployment()
+    options = ["--nodes", *free_addresses(1), "--replicas", "1", "--closed-for", "0s", "--out", str(new), "--yes"]
+    assert running.holdfast("restore", str(tmp_path / "offline"), *options).returncode == 0
+    try:
+        servers.run("node", "node", "run", "--data", str(new / "node-1"))
+        address = servers.run("router", "router", "--formation", str(new / "formation.json"), "--listen", "127.0.0.1:0")
+        async with holdfast.connect(f"holdfast://{address}", api_key) as client:
+            with pytest.raises(TokenTooOld):
+                await client.gate("gate-7", 4)
+    finally:
+        servers.stop()
 
 
 @pytest.mark.long
