@@ -1,9 +1,11 @@
-"""Bugs in how a node creates and deletes its replicas."""
+"""Bugs in how a node joins and leaves, and creates and deletes its replicas."""
 
 from __future__ import annotations
 
 from holdfast_shard.node import keeper
 from holdfast_shard.node.engine_loop import EngineLoop
+from holdfast_shard.node.joins import JoinServer
+from holdfast_shard.node.process import Node
 
 from .mutant import Apply, Mutant, Promise, Selection, patch
 
@@ -15,7 +17,23 @@ def _mutant(name: str, apply: Apply, *first: Selection) -> Mutant:
     return Mutant(f"replicas: {name}", Promise.ANSWERED, apply, (*first, _KEEPER))
 
 
+def _of_joining(name: str, apply: Apply, test: str) -> Mutant:
+    return Mutant(
+        f"joining: {name}", Promise.APART, apply, (Selection((f"tests/shard/node/test_joining.py::{test}",)),)
+    )
+
+
 MUTANTS = (
+    _of_joining(
+        "a node returns without its votes",
+        patch(JoinServer, "_check_unused", lambda *_: None),
+        "test_node_that_has_lost_files_cannot_return_under_its_number",
+    ),
+    _of_joining(
+        "a running node is replaced",
+        patch(Node, "_down", lambda self: list(self.members.book.current)),
+        "test_newcomer_replaces_the_node_at_its_address_only_if_that_is_down",
+    ),
     _mutant(
         "an old layout deletes a replica", patch(keeper.ReplicaKeeper, "is_outdated", lambda *_: False), _SIMULATED
     ),

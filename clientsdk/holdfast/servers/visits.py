@@ -62,14 +62,18 @@ class Visit:
         self.connection.abort()
 
 
+def visitor_hello(formation: FormationFile) -> bytes:
+    """Return the body of the HELLO of a server that acts as a router for a moment."""
+    return encode(Hello(PROTOCOL_VERSION, Role.ROUTER, formation.secret, formation.cluster, levels=KNOWN))
+
+
 async def visit(formation: FormationFile, address: str, tls: Certificates | None) -> Visit:
     """Connect to a node and wait for its WELCOME. The caller sets the deadline and closes the connection."""
     likeliest_first = [node.node for node in sorted(formation.nodes, key=lambda node: node.address != address)]
     opened = Visit()
     await opened.open(address, tls.toward_any_node(formation.cluster, likeliest_first) if tls else None)
     try:
-        hello = Hello(PROTOCOL_VERSION, Role.ROUTER, formation.secret, formation.cluster, levels=KNOWN)
-        opened.connection.send(Msg.HELLO, 0, 0, encode(hello))
+        opened.connection.send(Msg.HELLO, 0, 0, visitor_hello(formation))
         await opened.receive(Msg.WELCOME)
     except BaseException:
         opened.close()

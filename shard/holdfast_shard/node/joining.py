@@ -22,10 +22,11 @@ from holdfast.protocol.messages import Msg, NodeRecord
 from holdfast.protocol.tls import Certificates
 from holdfast.servers.formation import FormationError
 from holdfast.servers.logs import LogThrottle
+from holdfast.servers.visits import FAILURES
 
 from ..formation import FORMATION_FILE, IDENTITY_FILE, JOINED_FILE, fill_directory
 from ..raft.disk import LOCK_FILE, TEMPORARY_SUFFIX, Disk
-from .exchange import FAILURES, exchange, resolve_all
+from .exchange import exchange, resolve_all
 from .join_messages import Joined, JoinRequest, decode_joined, is_verdict
 from .members import MEMBERS_FILE, write_members
 
@@ -151,4 +152,4 @@ def _explained(error: Exception) -> str:
         )
     if isinstance(error, BadMessage):
         return f"{error} (is this a node, and has the cluster been upgraded?)"
-    return str(error) or f"no response within {RESPONSE_S:g} s"
+    return str(error) or "no response in time"

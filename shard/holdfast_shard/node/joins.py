@@ -29,13 +29,14 @@ from holdfast.protocol.stream import Connection
 from holdfast.protocol.tls import Certificates, any_node_name, names_shown
 from holdfast.servers.connections import host_of
 from holdfast.servers.logs import LogThrottle
+from holdfast.servers.visits import FAILURES
 
 from ..formation import Formation
 from ..machine import MetaMachine
 from ..machine.joins import Join
 from .admission import Admission
 from .environment import Clocks
-from .exchange import FAILURES, exchange
+from .exchange import exchange
 from .join_messages import Joined, JoinRequest, decode_join_request, is_verdict
 from .members import Members
 from .requests import internal_request

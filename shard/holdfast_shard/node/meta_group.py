@@ -18,13 +18,14 @@ from holdfast.protocol.changes import json_of
 from holdfast.protocol.frames import Kind, OperationBatch, Stamped, Status, decode_answer_list, encode
 from holdfast.protocol.messages import Beat, GroupRequestBody, MetaDelta, Msg, delta_between
 from holdfast.protocol.tls import Certificates
+from holdfast.servers.visits import FAILURES, visitor_hello
 
 from ..formation import Formation
 from ..machine import META_GROUP, MetaMachine
 from ..machine.audit import Audit
 from ..raft.disk import Disk
 from ..raft.replica import Replica
-from .exchange import FAILURES, exchange, router_hello
+from .exchange import exchange
 from .members import Members
 
 BEAT_S = 1.0
@@ -226,7 +227,7 @@ async def _tell(
 ) -> bool:
     """Send the request to each member in turn until the leader applies it. Return whether that succeeded."""
     body = encode(GroupRequestBody([], msgspec.Raw(group_request)))
-    messages = [router_hello(formation), (Msg.OPS, META_GROUP, body)]
+    messages = [(Msg.HELLO, 0, visitor_hello(formation)), (Msg.OPS, META_GROUP, body)]
     for member, known in members.meta_addresses().items():
         address = listening if member == members.record.node else known
         with suppress(*FAILURES):

@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Callable, Sequence
-from contextlib import suppress
+from contextlib import closing, suppress
 from functools import partial
 from typing import Final
 
@@ -17,15 +17,16 @@ from holdfast.protocol.errors import BadMessage, HoldfastError, VersionMismatch,
 from holdfast.protocol.frames import UNREADABLE
 from holdfast.protocol.levels import KNOWN
 from holdfast.protocol.limits import LINK_DIAL_S, PROTOCOL_VERSION
-from holdfast.protocol.messages import Hello, Msg, Role, Welcome, decode_refusal, decode_welcome
+from holdfast.protocol.messages import Hello, Msg, Role, Welcome, decode_refusal
 from holdfast.protocol.stream import Connection
 from holdfast.protocol.tls import Certificates
 from holdfast.servers.address_book import VERSION_MAX, Addresses, Reported, decode_addresses
 from holdfast.servers.links import Dialer
+from holdfast.servers.visits import FAILURES, visit
 
 from ..formation import Formation
 from .environment import Clocks
-from .exchange import FAILURES, exchange, resolve_all, router_hello
+from .exchange import resolve_all
 from .members import Members
 from .old_copies import WriteNumbers
 
@@ -107,10 +108,16 @@ class Peers:
 
     def redial(self, peer: int) -> None:
         """Start dialling a peer from the beginning, unless it is connected."""
-        if self._is_running and peer not in self._live and peer in self._members.book.current:
+        if self._is_running and peer not in self._live and self._may_dial(peer):
             self._absent_at.setdefault(peer, asyncio.get_running_loop().time())
             self._stop_dialing(peer)
             self._dialing[peer] = asyncio.create_task(self._dial(peer), name=f"dial node {peer}")
+
+    def _may_dial(self, peer: int) -> bool:
+        """Return whether the peer's address is known, unless this node has replaced the peer at that address."""
+        members = self._members
+        address = members.book.current.get(peer)
+        return address is not None and (address != members.own.address or peer in members.layout.staying)
 
     def _stop_dialing(self, peer: int) -> None:
         task = self._dialing.pop(peer, None)
@@ -122,20 +129,15 @@ class Peers:
 
     async def seek(self, hints: Sequence[str]) -> None:
         """Ask the servers at these addresses where the other nodes are, whenever no peer is connected."""
-        formation, tls = self._formation, self._tls
         while hints:
             await asyncio.sleep(SEEK_S)
             if self._live:
                 continue
             for address in (await resolve_all(hints))[0]:
-                security = (
-                    None
-                    if tls is None
-                    else tls.toward_any_node(formation.cluster, [each.node for each in formation.nodes])
-                )
                 with suppress(*FAILURES):
-                    body = await exchange(address, security, [router_hello(formation)], Msg.WELCOME, LINK_DIAL_S)
-                    welcome = decode_welcome(body)
+                    async with asyncio.timeout(LINK_DIAL_S):
+                        with closing(await visit(self._formation, address, self._tls)) as node:
+                            welcome = node.welcome
                     if welcome.members and self._members.is_member(welcome.node, welcome.identity):
                         self._members.learn(decode_addresses(welcome.members))
 

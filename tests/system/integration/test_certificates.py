@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 import os
 import signal
@@ -18,11 +19,14 @@ import holdfast
 from holdfast.cluster import LocalCluster, Shape
 from holdfast.cluster.certificates import make_certificates
 from holdfast.protocol.frames import encode
+from holdfast.protocol.join_tokens import new_join_token
 from holdfast.protocol.levels import KNOWN
 from holdfast.protocol.limits import PROTOCOL_VERSION
 from holdfast.protocol.messages import Hello, Msg, Refusal, Role, decode_refusal
 from holdfast.protocol.stream import Splitter, pack
-from holdfast.protocol.tls import node_name
+from holdfast.protocol.tls import Certificates, TlsFiles, node_name
+from holdfast_shard.node.joining import JoinRefused, JoinSettings, join
+from tests.simulation.disk import SimDisk
 from tests.support.polling import wait_until
 from tests.support.ports import free_ports
 from tests.support.steady_cluster import SteadyCluster
@@ -280,3 +284,18 @@ def test_http_requires_client_certificate_when_client_ca_is_set(secured: LocalCl
             assert answer.status == 200
     finally:
         deployment.stop()
+
+
+@pytest.mark.parametrize(
+    ("name", "cluster", "words"),
+    [("router", "", "use node.pem"), ("node", "other", "Hostname mismatch"), ("node", "", "holdfast node token")],
+)
+async def test_newcomer_and_every_node_verify_each_other_before_the_token_counts(
+    secured: LocalCluster, name: str, cluster: str, words: str
+) -> None:
+    files = secured.directory / "tls"
+    tls = Certificates(TlsFiles(files / f"{name}.pem", files / f"{name}-key.pem", secured.authority))
+    token = new_join_token(cluster or formation(secured)["cluster"])
+    for _, address, _ in formation(secured)["nodes"]:
+        with pytest.raises(JoinRefused, match=words):
+            await asyncio.wait_for(join(SimDisk(), JoinSettings([address], lambda: token, "127.0.0.1:1"), tls), 60)
