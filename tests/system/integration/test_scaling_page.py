@@ -2,34 +2,67 @@
 
 import json
 import os
+import re
+import subprocess
+import time
 
 import pytest
 
 from holdfast.cluster import LocalCluster, Shape
+from holdfast.cluster.forming import free_ports
 
 from .examples import BIN, ROOT, blocks, run
+from .infra import replaced
+from .running import formation
 
 PAGE = (ROOT / "docs" / "operations" / "scaling.md").read_text()
 
 
+@pytest.fixture
+def background():
+    started = []
+
+    def start(script, environment):
+        started.append(subprocess.Popen(["sh", "-c", f"exec env {script}"], env=environment, stdout=subprocess.PIPE))
+        return json.loads(started[-1].stdout.readline())
+
+    yield start
+    for process in started:
+        with process:
+            process.kill()
+
+
 @pytest.mark.long
 @pytest.mark.timeout(300)
-def test_commands_change_a_cluster_that_keeps_its_shape_after_a_restart(tmp_path):
-    show, more_replicas, fewer_replicas = blocks(PAGE, "sh")
-    cluster = LocalCluster(tmp_path / "cluster", shape=Shape(nodes=5, groups=1), tls=True)
+def test_commands_change_a_cluster_that_keeps_its_shape_after_a_restart(tmp_path, monkeypatch, background):
+    show, create_token, join, remove, more_replicas, fewer_replicas = blocks(PAGE, "sh")
+    cluster = LocalCluster(tmp_path, shape=Shape(nodes=4, groups=1), tls=True)
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("PATH", f"{BIN}{os.pathsep}{os.environ['PATH']}")
 
     def shell(script):
-        path = f"{BIN}{os.pathsep}{os.environ['PATH']}"
-        return run(["sh", "-ec", script], {**os.environ, **cluster.environment, "PATH": path})
+        return run(["sh", "-ec", script], os.environ | cluster.environment)
 
     def voters():
         return json.loads(shell("holdfast cluster wait --json"))["groups"][1]["voters"]
 
     with cluster:
         assert "1 lock group with 3 replicas" in shell(show)
+        (token,) = re.findall(r"hfj_\S+", shell(create_token))
+        local = {
+            "hfj_…": token,
+            "/var/lib/holdfast/node": "newcomer",
+            "10.0.0.1:7001,10.0.0.2:7001": ",".join(address for _, address, _ in formation(cluster)["nodes"][:2]),
+            "10.0.0.4:7001": f"127.0.0.1:{free_ports(1)[0]}",
+        }
+        assert background(replaced(join, local), os.environ)["node"] == 5
+        assert cluster.add_node(token) == 6
+        shell(f"{remove.strip()} --yes")
+        assert cluster.nodes[2].wait(time.monotonic() + 60) == 3
         shell(f"{more_replicas.strip()} --yes")
     with cluster:
-        assert voters() == [1, 2, 3, 4, 5]
+        assert list(cluster.nodes) == [1, 3, 4, 6]
+        assert voters() == [1, 3, 4, 5, 6]
         shell(fewer_replicas)
         assert len(voters()) == 3
         shell("holdfast lock deploy -- true")
