@@ -2,6 +2,8 @@
 #   docker compose -f infra/docker/compose.yaml up --build
 # The API keys are in the volume "keys":
 #   docker compose -f infra/docker/compose.yaml run --rm --entrypoint cat form /keys/api_key
+# To add a fourth node, export HOLDFAST_NODE_JOIN_TOKEN with a token from "holdfast node token", and run:
+#   docker compose -f infra/docker/compose.yaml up --detach node-4
 
 name: holdfast
 
@@ -17,7 +19,7 @@ x-server: &server
 
 x-node: &node
   <<: *server
-  environment:
+  environment: &node-environment
     HOLDFAST_NODE_METRICS: 0.0.0.0:7002
     HOLDFAST_NODE_OTLP_ENDPOINT: http://collector:4318
   healthcheck:
@@ -66,6 +68,17 @@ services:
     <<: *node
     hostname: node-3
     command: ["node", "run", "--data", "/cluster/node-3", "--plaintext"]
+    volumes: ["cluster:/cluster"]
+  node-4:
+    <<: *node
+    profiles: [more]
+    hostname: node-4
+    command: ["node", "run", "--data", "/cluster/node-4", "--plaintext"]
+    environment:
+      <<: *node-environment
+      HOLDFAST_NODE_ADVERTISE: node-4:7001
+      HOLDFAST_NODE_JOIN: node-1:7001,node-2:7001,node-3:7001
+      HOLDFAST_NODE_JOIN_TOKEN: # from your shell, and needed only at the first start
     volumes: ["cluster:/cluster"]
 
   router-1:

@@ -13,6 +13,8 @@ scrape_configs:
   - job_name: holdfast-node
     static_configs:
       - targets: ["node-1:7002", "node-2:7002", "node-3:7002"]
+    dns_sd_configs: # node-4 is optional, so it is a target only while it runs
+      - {names: [node-4], type: A, port: 7002}
   - job_name: collector
     honor_labels: true
     static_configs:

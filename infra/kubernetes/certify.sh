@@ -32,7 +32,9 @@ else # An interruption must not leave half of a CA behind.
     sync
     mv "$tls.new" "$tls"
 fi
+# The pods use node.pem. The numbered certificates are for pods that still run the manifests of 0.4.0.
 apply secret generic holdfast-node-tls --from-file="$tls/authority.pem" \
+    --from-file="$tls/node.pem" --from-file="$tls/node-key.pem" \
     --from-file=holdfast-node-0.pem="$tls/node-1.pem" --from-file=holdfast-node-0-key.pem="$tls/node-1-key.pem" \
     --from-file=holdfast-node-1.pem="$tls/node-2.pem" --from-file=holdfast-node-1-key.pem="$tls/node-2-key.pem" \
     --from-file=holdfast-node-2.pem="$tls/node-3.pem" --from-file=holdfast-node-2-key.pem="$tls/node-3-key.pem"

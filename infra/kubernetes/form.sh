@@ -1,7 +1,8 @@
 #!/bin/sh
-# Creates the cluster's data, certificates and API keys. Run it after "kubectl apply -k".
+# Creates the cluster's data, certificates, API keys and join token. Run it after "kubectl apply -k".
 #   form.sh DIR [NAMESPACE]
-# If it fails or is interrupted, run it again with the same DIR. It waits up to WAIT_SECONDS (600) for each pod.
+# If it fails or is interrupted, run it again with the same DIR. It waits up to WAIT_SECONDS (600) for each pod,
+# and as long for the cluster to serve.
 # If DIR/cluster comes from "holdfast restore", the nodes get that data (infra/README.md).
 # Keep DIR in a safe place, because certify.sh needs the CA key in it. This script requires kubectl and holdfast.
 set -eu
@@ -65,9 +66,27 @@ deliver() {
         fail "cannot copy the data to $pod: run this script again"
 }
 
+# Creates a join token from a router's pod, once the cluster serves. The key stays out of command lines.
+create_token() {
+    echo "waiting for the cluster" >&2
+    deadline=$(($(date +%s) + ${WAIT_SECONDS:-600}))
+    # shellcheck disable=SC2016 # the pod's shell reads the key
+    until made=$(kubectl -n "$namespace" exec -i deployment/holdfast-router -- sh -c '
+        HOLDFAST_OPERATOR_KEY=$(cat) HOLDFAST_URL=holdfasts://localhost:8420 HOLDFAST_CA=/tls/authority.pem \
+            holdfast node token --ttl never --json' <"$directory/operator_key" 2>"$errors"); do
+        [ $? -ne 77 ] || fail "the operator key in $directory/keys.json is refused: put a valid admin key there"
+        if [ "$(date +%s)" -ge "$deadline" ] || grep -q 'holdfast upgrade' "$errors"; then
+            fail "cannot create a join token: $(cat "$errors")"
+        fi
+        sleep 1
+    done
+    printf '%s\n' "$made" | sed -n 's/.*"token": *"\([^"]*\)".*/\1/p' >"$directory/token"
+    [ -s "$directory/token" ] || fail "the router's pod has printed no join token: run this script again"
+}
+
 umask 077
 mkdir -p "$directory"
-trap 'rm -f "$errors"' EXIT
+trap 'rm -f "$errors" "$directory/token"' EXIT
 if [ ! -d "$directory/cluster" ]; then
     nodes=""
     for pod in $pods; do
@@ -93,3 +112,9 @@ for pod in $pods; do
     fi
     number=$((number + 1))
 done
+# The token comes last, because a pod that has it no longer waits for its initial data.
+stored=$(kubectl -n "$namespace" get secret holdfast-join --ignore-not-found -o name)
+if [ -z "$stored" ]; then
+    create_token
+    create_secret holdfast-join --from-file="$directory/token"
+fi

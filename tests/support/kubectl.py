@@ -1,6 +1,7 @@
 """A stand-in for kubectl, which keeps secrets and volumes as directories: python kubectl.py ROOT ARGUMENTS...
 
 If ROOT/fail exists, it holds the number of the call that fails, and whether it fails before or after its effect.
+A script for a router's pod is passed to the program ROOT/in-router, and fails while that does not exist.
 """
 
 import base64
@@ -27,13 +28,17 @@ def state_of(root: Path, pod: str) -> str:
 
 def run(root: Path, verb: str, words: list[str]) -> None:
     name = next((word for word in words if word.startswith("holdfast-")), "")
-    if verb == "exec":
+    if verb == "exec" and "deployment/holdfast-router" in words:
+        sys.exit(subprocess.call([root / "in-router", words[-1]]) if (root / "in-router").exists() else "no pod runs")
+    elif verb == "exec":
         if state_of(root, name) in ("", "Completed"):
             sys.exit('container not found ("data")')
         script = words[-1].replace("/data/", f"{root / name}/").replace("sync", "true")
         subprocess.run(["sh", "-c", script], check=True)
     elif verb == "get" and words[0] == "pod":
         print(state_of(root, name), end="")
+    elif verb == "get" and (root / name).exists() and words[-1] == "name":
+        print(f"secret/{name}")
     elif verb == "get" and (root / name).exists():
         print(base64.b64encode((root / name / "formation.json").read_bytes()).decode(), end="")
     elif verb == "apply":

@@ -13,7 +13,6 @@ configMapGenerator:
   - name: holdfast-settings
     files:
       - holdfast.toml
-      - ready.py
 images:
   - name: holdfast
     newTag: latest

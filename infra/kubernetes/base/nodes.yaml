@@ -15,7 +15,7 @@ metadata:
   name: holdfast-node
 spec:
   serviceName: holdfast-node
-  replicas: 3 # fixed when the cluster is formed; more nodes need a new cluster
+  replicas: 3 # before you lower this, run "holdfast node remove" (infra/README.md)
   podManagementPolicy: Parallel # no node is ready before a majority runs
   selector:
     matchLabels: {app: holdfast-node}
@@ -26,13 +26,13 @@ spec:
       enableServiceLinks: false
       automountServiceAccountToken: false
       terminationGracePeriodSeconds: 30
+      affinity:
+        podAntiAffinity: # with too few machines, a pod stays pending instead of sharing one
+          requiredDuringSchedulingIgnoredDuringExecution:
+            - topologyKey: kubernetes.io/hostname
+              labelSelector:
+                matchLabels: {app: holdfast-node}
       topologySpreadConstraints:
-        - maxSkew: 1
-          minDomains: 3 # with fewer machines, a pod stays pending instead of sharing one
-          topologyKey: kubernetes.io/hostname
-          whenUnsatisfiable: DoNotSchedule
-          labelSelector:
-            matchLabels: {app: holdfast-node}
         - maxSkew: 1
           topologyKey: topology.kubernetes.io/zone
           whenUnsatisfiable: ScheduleAnyway
@@ -46,18 +46,22 @@ spec:
         fsGroupChangePolicy: OnRootMismatch
         seccompProfile: {type: RuntimeDefault}
       initContainers:
-        # Wait for the initial data from form.sh. A node that lost its volume also waits here. Never give it the initial
-        # data again, which lacks its votes and acknowledged entries. Replace it as in docs/operations/recovery.md.
+        # Wait for form.sh, which gives the first three pods their data and then creates the join token. From then on,
+        # a pod with an empty volume joins the cluster, and replaces the node that had its address before.
         - name: data
           image: holdfast
           imagePullPolicy: IfNotPresent
-          command: ["sh", "-c", "trap 'exit 1' TERM; until [ -d /data/node ]; do sleep 1; done; sync"]
+          command:
+            - sh
+            - -c
+            - trap 'exit 1' TERM; until [ -d /data/node ] || [ -s /join/token ]; do sleep 1; done; sync
           securityContext: &confined
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true
             capabilities: {drop: [ALL]}
           volumeMounts:
             - {name: data, mountPath: /data}
+            - {name: join, mountPath: /join}
       containers:
         - name: node
           image: holdfast
@@ -68,15 +72,13 @@ spec:
               valueFrom:
                 fieldRef: {fieldPath: metadata.name}
             - {name: HOLDFAST_NODE_ADVERTISE, value: "$(POD).holdfast-node:7001"}
-            - {name: HOLDFAST_NODE_TLS_CERT, value: "/tls/$(POD).pem"}
-            - {name: HOLDFAST_NODE_TLS_KEY, value: "/tls/$(POD)-key.pem"}
           ports:
             - {name: nodes, containerPort: 7001}
             - {name: metrics, containerPort: 7002}
+            - {name: ready, containerPort: 7004}
           # Ready means caught up in every group. An update or a drain waits for that before it stops the next node.
           readinessProbe:
-            exec:
-              command: ["python", "/etc/holdfast/ready.py", "/etc/holdfast/holdfast.toml"]
+            tcpSocket: {port: ready}
             periodSeconds: 5
             timeoutSeconds: 5
           resources:
@@ -87,11 +89,14 @@ spec:
             - {name: data, mountPath: /data}
             - {name: settings, mountPath: /etc/holdfast}
             - {name: tls, mountPath: /tls}
+            - {name: join, mountPath: /join}
       volumes:
         - name: settings
           configMap: {name: holdfast-settings}
         - name: tls
           secret: {secretName: holdfast-node-tls, defaultMode: 0440}
+        - name: join
+          secret: {secretName: holdfast-join, defaultMode: 0440, optional: true}
   volumeClaimTemplates:
     - metadata:
         name: data

@@ -41,6 +41,7 @@ def root(tmp_path):
     kubectl.install(tmp_path)
     for name in ("sleep", "sync"):
         program(tmp_path / name, "")
+    program(tmp_path / "in-router", """echo '{"id": "1", "token": "hfj_'$$'"}'""")
     return tmp_path
 
 
@@ -50,6 +51,7 @@ def assert_formed(root):
     identities = [(root / pod / "node" / "identity").read_text() for pod in PODS]
     assert identities == [node[2] for node in json.loads(formation)["nodes"]]
     assert (root / "holdfast-keys" / "api_key").read_text().startswith("hf_")
+    assert (root / "holdfast-join" / "token").read_text().startswith("hfj_")
     assert not list((root / "kept" / "cluster").glob("node-*"))
 
 
@@ -83,13 +85,24 @@ def test_kubernetes_form_never_gives_initial_data_to_a_node_that_lost_its_volume
     shutil.rmtree(root / PODS[0] / "node")
     assert "the volume was lost" in form(root).stderr
     assert not (root / PODS[0] / "node").exists()
+    assert not (root / "holdfast-join").exists(), "the other pods must keep waiting for their data"
+
+
+@pytest.mark.long
+def test_kubernetes_form_stops_waiting_for_a_token_that_the_cluster_refuses(root):
+    interrupt_before_the_first_pod(root)
+    for script, advice in (("exit 77", "keys.json is refused"), ("echo holdfast upgrade >&2; exit 1", "upgrade")):
+        program(root / "in-router", script)
+        assert advice in form(root).stderr
+        assert not (root / "holdfast-join").exists()
 
 
 @pytest.mark.long
 def test_kubernetes_form_leaves_an_existing_cluster_unchanged(root):
     assert form(root).returncode == 0
     (root / "holdfast-keys" / "operator_key").write_text("replaced")
-    assert form(root).returncode == 0
+    program(root / "in-router", "exit 1")  # No second token is made.
+    assert form(root, WAIT_SECONDS="0").returncode == 0
     authority = (root / "holdfast-authority" / "authority.pem").read_text()
     assert "belongs to cluster" in form(root, "other").stderr
     assert (root / "holdfast-authority" / "authority.pem").read_text() == authority
@@ -127,14 +140,13 @@ def test_docker_form_starts_over_after_a_failure_but_keeps_used_data(root):
     assert (cluster / "node-1" / "identity").exists()
 
 
-def test_kubernetes_nodes_need_three_machines_and_agents_have_a_quota():
+def test_kubernetes_nodes_never_share_a_machine_and_agents_have_a_quota():
     base = INFRA / "kubernetes" / "base"
     files = (base / "nodes.yaml", base / "agents.yaml")
     found = {each["kind"]: each["spec"] for file in files for each in yaml.safe_load_all(file.read_text())}
     nodes = found["StatefulSet"]
-    spread = nodes["template"]["spec"]["topologySpreadConstraints"][0]
-    assert (spread["minDomains"], spread["maxSkew"]) == (nodes["replicas"], 1)
-    assert (spread["topologyKey"], spread["whenUnsatisfiable"]) == ("kubernetes.io/hostname", "DoNotSchedule")
+    apart = nodes["template"]["spec"]["affinity"]["podAntiAffinity"]["requiredDuringSchedulingIgnoredDuringExecution"]
+    assert apart == [{"topologyKey": "kubernetes.io/hostname", "labelSelector": nodes["selector"]}]
     assert nodes["volumeClaimTemplates"][0]["spec"]["accessModes"] == ["ReadWriteOnce"]
     assert (nodes["podManagementPolicy"], found["Service"]["publishNotReadyAddresses"]) == ("Parallel", True)
     (scope,) = found["ResourceQuota"]["scopeSelector"]["matchExpressions"]
