@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from holdfast_shard.machine import META_GROUP
-from tests.simulation.plan import Ambush, Fault, Plan
+from tests.simulation.plan import Fault, Plan
 
 if TYPE_CHECKING:
     from tests.simulation.faults import Nemesis
@@ -23,23 +23,22 @@ class Ambushes:
         """The number of moments that each ambush still lets pass."""
 
     def on_moment(self, moment: str, group: int, subject: int) -> None:
-        for ambush in self._skips:
-            if ambush.moment == moment:
-                self._skips[ambush] -= 1
-                if self._skips[ambush] == -1 and self._world.now < self._ends:
-                    self._strike(ambush, group, subject)
-
-    def _strike(self, ambush: Ambush, group: int, subject: int) -> None:
         now = self._world.now
-        seconds = min(ambush.seconds, self._ends - now)
-        for position, node in enumerate(self._nodes):
-            if _is_victim(ambush.victim, node, group, subject):
-                self._world.count(f"state: ambush: {ambush.moment}")
-                self._nemesis.schedule((Fault(now, ambush.how, position, ambush.skips, seconds, amount=0.5),))
+        for ambush, skips in list(self._skips.items()):
+            if ambush.moment != moment or now >= self._ends:
+                continue
+            victims = [at for at, node in enumerate(self._nodes) if _is_victim(ambush.victim, node, group, subject)]
+            if skips:
+                self._skips[ambush] -= 1
+            elif victims:
+                del self._skips[ambush]
+                self._world.count(f"state: ambush: {moment}")
+                seconds = min(ambush.seconds, self._ends - now)
+                self._nemesis.schedule(tuple(Fault(now, ambush.how, at, ambush.skips, seconds, 0.5) for at in victims))
 
 
 def _is_victim(victim: str, node: NodeMachine, group: int, subject: int) -> bool:
     if victim == "subject":
-        return node.number == subject
+        return node.number in (subject, 0)  # A newcomer learns its number later than the meta group.
     replica = node.replicas.get(META_GROUP if victim == "controller" else group)
     return victim == "all" or (replica is not None and replica.leading)

@@ -3,65 +3,235 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Callable
 from typing import TYPE_CHECKING
 
 import msgspec
 
 from holdfast.protocol.cluster import ClusterInfo
-from tests.simulation.plan import Change
+from holdfast.protocol.join_tokens import JoinToken, parse_join_token
+from holdfast.servers.formation import FormationError
+from holdfast_shard.node.old_copies import WRITES_FILE, OldCopy
+from tests.simulation.network import SERVICE
+from tests.simulation.plan import Change, Plan
+from tests.simulation.processes import NODE_PORT, NodeMachine
 from tests.simulation.world import Violation
 
 if TYPE_CHECKING:
-    from tests.simulation.membership import Membership
+    from tests.simulation.disk import SimDisk
+    from tests.simulation.faults import Nemesis
+    from tests.simulation.logs import Logs
     from tests.simulation.operators import Operator
-    from tests.simulation.processes import NodeMachine
     from tests.simulation.world import World
 
-SETTLED_S = 30.0
+SETTLED_S = 40.0
 """The time after the last call within which the cluster must be as the operator wants it."""
-LOOK_S = 0.25
+LOOK_S = 0.1
+PATIENCE_S = 4.0
+"""The time for which a command that destroys a disk waits until the cluster can spare it. Then it is skipped."""
+WRITES_AHEAD = 5
+"""The number of writes by which a copy must be behind, because a node writes a little before it meets a peer."""
 RULE = "the cluster settles"
 
 
-class Changes:
-    """Gives each command as soon as it is due and the one before it was accepted, whether that has finished or not."""
+def join_addresses(plan: Plan) -> list[str]:
+    """Return the value of ``--join``. It has every port to which a node of this plan can move."""
+    moves = sum(fault.what == "move_node" for fault in plan.faults)
+    return [f"{SERVICE}:{port}" for port in range(NODE_PORT, NODE_PORT + moves + 1)]
 
-    def __init__(self, world: World, operator: Operator, membership: Membership, nodes: list[NodeMachine]) -> None:
+
+class Changes:
+    """Gives each command as soon as it is due and the one before it was accepted, whether that has finished or not.
+
+    Only after a disk is destroyed does the operator wait, because the cluster could not survive every next command.
+    """
+
+    def __init__(
+        self, world: World, plan: Plan, operator: Operator, nemesis: Nemesis, logs: Logs, nodes: list[NodeMachine]
+    ) -> None:
         self._world = world
+        self._plan = plan
         self._operator = operator
-        self._membership = membership
+        self._nemesis = nemesis
+        self._logs = logs
+        self._membership = logs.membership
         self._nodes = nodes
+        self._hosts = len(nodes)
+        self._token: JoinToken | None = None
         self._waits_for = ""
         """The reason why the operator has not finished."""
 
-    def start(self, changes: tuple[Change, ...]) -> None:
-        self._operator.spawn(self._give(changes), "changes")
+    def start(self) -> None:
+        self._operator.spawn(self._give(), "changes")
 
-    async def _give(self, changes: tuple[Change, ...]) -> None:
-        for change in changes:
+    async def _give(self) -> None:
+        for change in self._plan.changes:
             self._waits_for = f"{change} is not accepted"
             await asyncio.sleep(change.at - self._world.now)
+            self._world.note(f"{change} begins")
             await getattr(self, change.what)(change)
-            self._world.note(f"{change} is accepted")
         while not (info := await self._show()).settled:
             self._waits_for = f"cluster show reports {info.waiting}"
             await asyncio.sleep(LOOK_S)
-        if any(len(each.voters) != info.wanted.replicas or each.learners for each in info.groups[1:]):
+        is_early = any(len(each.voters) != info.wanted.replicas or each.learners for each in info.groups[1:])
+        if is_early or any(each.state != "active" for each in info.nodes):
             self._world.violate(Violation(RULE, f"cluster show reports it too early: {info}"))
         self._waits_for = ""
 
     async def _show(self) -> ClusterInfo:
-        return msgspec.convert((await self._operator.insist({"type": "cluster.show"}))["result"], ClusterInfo)
+        return msgspec.convert(await self._operator.insist({"type": "cluster.show"}), ClusterInfo)
+
+    async def _until(self, condition: Callable[[], object], patience_s: float = float("inf")) -> bool:
+        deadline = self._world.now + patience_s
+        while not condition():
+            if self._world.now >= deadline:
+                return False
+            await asyncio.sleep(LOOK_S)
+        return True
+
+    def _staying(self, choice: int) -> list[NodeMachine]:
+        """Return the nodes that are not leaving, beginning with the one that ``choice`` selects."""
+        nodes = [each for each in self._nodes if each.number in self._membership.layout.staying]
+        return nodes[choice % len(nodes) :] + nodes[: choice % len(nodes)]
+
+    # Commands that keep all disks.
 
     async def set_replicas(self, change: Change) -> None:
         await self._operator.insist({"type": "cluster.set", "replicas": change.number})
+
+    async def join(self, change: Change) -> None:
+        """Start as many new machines at once as the change says."""
+        await self._create_token()
+        self._hosts += change.number
+        newcomers = [self._start_newcomer(f"node{self._hosts - back}") for back in range(change.number)]
+        await self._until(lambda: all(each.number for each in newcomers))
+
+    async def _create_token(self) -> None:
+        if self._token is None:
+            created = await self._operator.insist({"type": "node.token", "ttl_ms": None})
+            self._token = parse_join_token(created["token"], "the response")
+
+    def _start_newcomer(self, host: str, earlier: NodeMachine | None = None) -> NodeMachine:
+        machine = NodeMachine(self._world, host, self._logs.watch_node)
+        machine.join_with(join_addresses(self._plan), self._token)
+        if earlier is not None:
+            machine.starts, machine.port = earlier.starts, earlier.port
+        self._nodes.append(machine)
+        machine.start()
+        return machine
+
+    async def remove(self, change: Change) -> None:
+        await self._remove(self._staying(change.number)[0])
+
+    async def _remove(self, machine: NodeMachine) -> None:
+        await self._operator.insist({"type": "node.remove", "node": machine.number})
+
+    async def remove_and_cancel(self, change: Change) -> None:
+        machine = self._staying(change.number)[0]
+        await self._remove(machine)
+        await asyncio.sleep(0.02 * change.number)
+        await self._operator.insist({"type": "node.remove", "node": machine.number, "cancel": True}, unless="conflict")
+
+    # Commands that destroy disks.
+
+    def _can_lose(self, machine: NodeMachine) -> bool:
+        """Return whether the cluster survives the loss of a node, even if the controller does not notice it at once."""
+        layout = self._membership.layout
+        is_shrinking = layout.replicas < 3 or any(each.outgoing for each in layout.groups)
+        return not is_shrinking and machine.number in layout.staying and self._membership.survives({machine.number})
+
+    async def lose_and_remove(self, change: Change) -> None:
+        machine = self._staying(change.number)[0]
+        if await self._until(lambda: self._can_lose(machine), PATIENCE_S):
+            self._nemesis.retire(machine, power=change.number % 2 == 1)
+            await self._remove(machine)
+            await self._until(lambda: self._membership.layout.is_removed(machine.number))
+            self._world.count("state: dead node removed")
+
+    async def replace_by_address(self, change: Change) -> None:
+        await self._create_token()
+        machine = self._staying(change.number)[0]
+        if await self._until(lambda: self._can_lose(machine), PATIENCE_S):
+            await self._replace(machine, power=change.number % 2 == 1)
+
+    async def _replace(self, lost: NodeMachine, *, power: bool = False) -> None:
+        self._nemesis.retire(lost, power=power)
+        newcomer = self._start_newcomer(lost.host, lost)
+        await self._until(lambda: newcomer.number)
+        if lost.number not in self._membership.layout.staying:
+            self._world.count("state: node replaced by its address")
+        elif NODE_PORT == lost.port == newcomer.port:
+            self._world.violate(Violation(RULE, f"node {newcomer.number} has not replaced node {lost.number}"))
+        else:
+            await self._remove(lost)  # One of them has moved, so the meta group may have seen two addresses.
+        await self._until(lambda: self._membership.layout.is_removed(lost.number))
+
+    async def replace_offline(self, change: Change) -> None:
+        """Replace one disk or, if the groups can spare them, two. A change may be in progress."""
+        first, *others = self._staying(change.number)
+        if not await self._until(lambda: self._membership.survives({first.number}), PATIENCE_S):
+            return
+        lost = [first, *(each for each in others if self._membership.survives({first.number, each.number}))][:2]
+        for machine in [each for each in self._nodes if self._membership.layout.is_removed(each.number)]:
+            self._nemesis.retire(machine)
+        try:
+            self._nemesis.replace_disks(lost)
+        except FormationError as error:
+            # The survivors' files may be behind the groups, or have been damaged by a fault.
+            self._world.note(f"node replace is refused: {error}")
+        else:
+            self._world.count(f"state: {'two disks' if len(lost) > 1 else 'disk'} of a changing cluster replaced")
+
+    async def put_back_old_copy(self, change: Change) -> None:
+        """Start a node from a copy that all others can tell to be old. It must stop, and is then replaced."""
+        await self._create_token()
+        machine = self._staying(change.number)[0]
+        # A copy in which the node is a group's only voter would lead that group before any peer could refuse it.
+        if not await self._until(lambda: machine.replicas and self._can_lose(machine) and self._is_calm(), PATIENCE_S):
+            return
+        assert machine.node is not None
+        copy, identity = machine.disk.copy(), machine.node.record.identity
+        written = machine.node.engine.journal.appended + WRITES_AHEAD
+
+        def is_known() -> bool:
+            return all(_write_number(each.disk, identity) > written for each in self._nodes if each is not machine)
+
+        if await self._until(lambda: is_known() and self._can_lose(machine), PATIENCE_S):
+            machine.kill()
+            machine.disk, machine.is_old_copy = copy, True
+            machine.start()
+            await self._until(lambda: isinstance(machine.failure, OldCopy))
+            await self._replace(machine)
+
+    def _is_calm(self) -> bool:
+        return self._membership.unsettled(self._nodes) is None
+
+    # At the end.
 
     def check(self) -> None:
         """Wait until the cluster has settled, both in fact and by its own report."""
         world = self._world
         deadline = world.now + SETTLED_S
-        while why := "; ".join(filter(None, (self._waits_for, self._membership.unsettled(self._nodes)))):
+        while why := "; ".join(filter(None, (self._waits_for, self._membership.unsettled(self._nodes), self._left()))):
             if world.now >= deadline:
                 raise Violation(RULE, f"after {SETTLED_S:g} s, {why}; last refusal: {self._operator.refusal}")
             world.run(world.now + LOOK_S)
+        for machine in [each for each in self._nodes if self._membership.layout.is_removed(each.number)]:
+            self._nemesis.retire(machine)
         world.count("state: change settled")
+
+    def _left(self) -> str:
+        """Describe a removed node that has not exited, although it knows the address of a node that could tell it."""
+        layout = self._membership.layout
+        members = {(each.number, each.address) for each in self._nodes if layout.node(each.number)}
+        for machine in self._nodes:
+            if layout.is_removed(machine.number):
+                assert machine.node is not None
+                if members.intersection(machine.node.members.book.current.items()):
+                    return f"node {machine.number} has been removed, but has not exited"
+        return ""
+
+
+def _write_number(disk: SimDisk, identity: str) -> int:
+    """Return the write number of an identity that is stored on another node's disk, after the file's checksum."""
+    return msgspec.msgpack.decode(disk.read(WRITES_FILE)[4:]).get(identity, 0) if disk.exists(WRITES_FILE) else 0

@@ -259,6 +259,16 @@ class SimDisk:
         for file in self._names.values():
             file.kill()
 
+    def copy(self) -> SimDisk:
+        """Return another disk with the files as they can be read now, like a snapshot of the volume."""
+        other = SimDisk(sector_bytes=self._sector_bytes)
+        for name in self.names():
+            file = other.append(name)
+            file.write(self.read(name))
+            file.sync()
+        other.sync_directory()
+        return other
+
     def repair(self) -> None:
         """Cancel all pending faults."""
         self.failing = False

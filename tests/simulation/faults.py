@@ -6,9 +6,11 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING
 
 from holdfast.core.clocks import JUMP_MS
-from holdfast_shard.formation import fill_directory, renew_formation, replaced_formation
 from holdfast_shard.node.members import MEMBERS_FILE
+from holdfast_shard.node.old_copies import OldCopy
+from holdfast_shard.node.process import NodeRemoved
 from holdfast_shard.raft import MultiRaftHost, Replica
+from holdfast_shard.replacement import Replacement
 from tests.simulation.disk import SimDisk
 from tests.simulation.plan import Fault
 from tests.simulation.processes import DAMAGE, DRIFT, SECTOR_BYTES, Machine, NodeMachine, RouterMachine
@@ -40,6 +42,10 @@ class Nemesis:
         self._rotted: NodeMachine | None = None
         """The node whose disk was corrupted. A run corrupts at most one disk, because replication cannot repair
         more."""
+        self._retired: set[NodeMachine] = set()
+        self._replacements = 0
+        self.on_removed: Callable[[int], None] = lambda node: None
+        """A hook that is called with the number of each node that has exited because it was removed."""
         world.at(LOOK_S, self._supervise)
 
     def schedule(self, faults: tuple[Fault, ...]) -> None:
@@ -60,38 +66,51 @@ class Nemesis:
     def _supervise(self) -> None:
         """Restart the processes that have exited by themselves, and replace any disk that cannot be read."""
         self._after(LOOK_S, self._supervise)
-        for node in self._nodes:
+        for node in list(self._nodes):
+            if node.is_old_copy and isinstance(node.failure, OldCopy):
+                continue  # The operator who has put it back replaces it.
             if node.failure is not None and not node.running:
                 failure, node.failure = node.failure, None
-                if isinstance(failure, DAMAGE) and node is not self._rotted:
+                if isinstance(failure, NodeRemoved):
+                    self.on_removed(node.number)
+                    self.retire(node)
+                elif isinstance(failure, DAMAGE) and node is not self._rotted:
                     self._world.violate(Violation("only what was harmed is refused", f"{node.host}: {failure!r}"))
                 elif isinstance(failure, DAMAGE):
-                    self._replace(node)
+                    self.replace_disks([node])
                 else:
                     node.disk.capacity_bytes = None
                     self._after(RESTART_S, self._start, node)
 
     def _start(self, machine: NodeMachine | RouterMachine | Applier) -> None:
         running = machine.machine.running if isinstance(machine, Applier) else machine.running
-        if not running:
+        if not running and machine not in self._retired:
             machine.start()
 
-    def _replace(self, lost: NodeMachine) -> None:
-        """Simulate ``holdfast node replace``: stop all nodes, and give the lost node a new identity and an empty
-        disk."""
-        self._world.count("state: disk replaced")
-        self._rotted = lost
+    def retire(self, node: NodeMachine, *, power: bool = False) -> None:
+        """Stop a node for ever."""
+        node.kill(power=power)
+        self._retired.add(node)
+        self._nodes.remove(node)
+
+    def replace_disks(self, lost: list[NodeMachine]) -> None:
+        """Stop all nodes, run ``holdfast node replace`` for each lost one, and start them again.
+
+        If the first run raises ``FormationError``, the nodes start with the disks that they had.
+        """
         for node in self._nodes:
             node.kill()
             node.disk.repair()
-        survivors = [node.disk for node in self._nodes if node is not lost]
-        after = replaced_formation(lost.number, survivors, f"identity-{lost.number}-again")
-        lost.disk = SimDisk(seed=self._world.seed, sector_bytes=SECTOR_BYTES)
-        fill_directory(lost.disk, after, lost.number, fresh=True)
-        for disk in survivors:
-            renew_formation(disk, after)
-        for node in self._nodes:
             self._after(RESTART_S, self._start, node)
+        survivors = [node.disk for node in self._nodes if node not in lost]
+        for node in lost:
+            self._replacements += 1
+            replacement = Replacement(node.number, list(survivors), f"replacement-{self._replacements}")
+            node.disk = SimDisk(seed=self._world.seed, sector_bytes=SECTOR_BYTES)
+            replacement.fill(node.disk)
+            replacement.renew_survivors()
+            survivors.append(node.disk)
+            self._world.count("state: disk replaced")
 
     def end(self) -> None:
         """Stop injecting faults, restart all stopped processes and restore all links."""
@@ -181,6 +200,8 @@ class Nemesis:
         """
         leader = self._leader(fault)
         others = [node for node in self._nodes if node is not leader]
+        if len(others) < 2:
+            return
         voter, other = others[fault.second % 2], others[1 - fault.second % 2]
         self._cut_off(leader.host, 3.0)
 
@@ -341,6 +362,8 @@ class Nemesis:
         """Cut the link between two nodes while both can still reach a third."""
         one = self._node(fault).host
         others = [other for other in self._others(one) if other.startswith("node")]
+        if not others:
+            return
         two = others[fault.second % len(others)]
         self._cut([(one, two), (two, one)][: 1 if fault.amount < 0.4 else 2], fault)
 

@@ -26,10 +26,11 @@ LEFT_S = 2.0
 
 
 class Idle:
-    def __init__(self, watch: Watch, logs: Logs, servers: Sequence[Machine]) -> None:
+    def __init__(self, watch: Watch, logs: Logs, nodes: Sequence[Machine], routers: Sequence[Machine]) -> None:
         self._watch = watch
         self._logs = logs
-        self._servers = servers
+        self._nodes = nodes
+        self._routers = routers
         self._since: dict[tuple[str, int], float] = {}
         """The time for which each hold has been unused, by name and token."""
         self._left: dict[tuple[str, int], float] = {}
@@ -78,7 +79,7 @@ class Idle:
         now = self._watch.world.now
         return not self._watch.world.network.troubled and all(
             server.process is not None and server.process.alive and server.process.paused_until < now
-            for server in self._servers
+            for server in (*self._nodes, *self._routers)
         )
 
     def _why_idle(self, ask: Ask, hold: Hold) -> str | None:

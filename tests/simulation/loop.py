@@ -241,6 +241,9 @@ class SimLoop(asyncio.AbstractEventLoop):
     ) -> object:
         return self._process.world.network.listen(self._process, protocol_factory, host, port)
 
+    async def getaddrinfo(self, host: str, port: int, **_: int) -> list[tuple[tuple[str, int]]]:  # type: ignore[override]
+        return [((each, port),) for each in self._process.world.network.resolve(host, port)]
+
     def add_signal_handler(self, sig: int, callback: Callable[..., object], *args: object) -> None:
         self.signals[sig] = lambda: callback(*args)
 

@@ -6,12 +6,13 @@ iteration of its event loop, so a node that is down counts with the replicas tha
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Collection, Iterable
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, NamedTuple
 
 from holdfast.protocol.layout import Layout, genesis_layout
 from holdfast.protocol.levels import HARDENED
+from holdfast_shard.formation import FRESH_FILE
 from holdfast_shard.machine import META_GROUP, MetaMachine
 from holdfast_shard.raft import Replica
 from holdfast_shard.raft.log import CONFIG
@@ -81,6 +82,9 @@ class Membership:
             group: _Group(VoterList(voters, 0, 0), {0: voters}, level=formation.first_level)
             for group, voters in self._first.items()
         }
+        self._formed = len(formation.nodes)
+        self._numbers = {each.node for each in formation.nodes}
+        """Every number that a node has ever had."""
         self._disks: dict[int, SimDisk] = {}
         self._copies: dict[int, dict[int, _Copy]] = {}
         """The copies by node and group."""
@@ -90,6 +94,16 @@ class Membership:
     def voters(self, group: int) -> tuple[int, ...]:
         """Return the committed voters of a group."""
         return self._groups[group].committed.voters
+
+    def survives(self, lost: Collection[int]) -> bool:
+        """Return whether every group would keep a majority without these disks, whichever of its lists prevails."""
+        able = {node for node, disk in self._disks.items() if node not in lost and not disk.exists(FRESH_FILE)}
+        for number, group in self._groups.items():
+            phases = filter(None, (copies[number].phase for copies in self._copies.values()))
+            pending = (phase.voters for phase in phases if phase.config_index > group.committed.index)
+            if not all(_is_majority(able, voters) for voters in (group.committed.voters, *pending)):
+                return False
+        return True
 
     def _violate(self, rule: str, text: str) -> None:
         self._world.violate(Violation(rule, text))
@@ -198,7 +212,7 @@ class Membership:
             and _has(phase.replica, index, term, phase.replica.durability.index)
         }
         lists = (group.committed.voters, replica.voters, *group.appended)
-        if not any(2 * len(holders.intersection(voters)) > len(voters) for voters in lists):
+        if not any(_is_majority(holders, voters) for voters in lists):
             text = f"group {replica.group}, entry {index}: only {sorted(holders)} of {lists[0]} have synced it"
             self._violate(SURVIVE, text)
         command = replica.log.entry(index)[0]
@@ -230,6 +244,7 @@ class Membership:
 
     def _recorded(self, layout: Layout) -> None:
         earlier, self.layout = self.layout, layout
+        self._nodes_recorded(earlier, layout)
         for before, after in zip(earlier.groups, layout.groups, strict=True):
             group = after.group
             if after.index < before.index or self._groups[group].history.get(after.index) != after.voters:
@@ -242,11 +257,37 @@ class Membership:
             if not all(map(after.includes, before.withdrawing)):
                 self._world.count("state: newcomer withdrawn")
 
+    def _nodes_recorded(self, earlier: Layout, layout: Layout) -> None:
+        before, after = ({each.node for each in one.nodes} for one in (earlier, layout))
+        if not self._numbers.isdisjoint(after - before):
+            self._violate("a number is given once", f"{layout.nodes} follows {earlier.nodes}")
+        self._numbers |= after
+        for group in self._groups:
+            if not after.issuperset(self.voters(group)):
+                self._violate(NEEDED, f"a voter of group {group} is removed: {layout.nodes}")
+        self._announce("node joined", META_GROUP, after - before)
+        self._announce("node leaving", META_GROUP, {*earlier.staying} - {*layout.staying})
+        self._announce("node removed", META_GROUP, before - after)
+        if before.intersection(layout.staying).difference(earlier.staying):
+            self._world.count("state: removal cancelled")
+        if before != after and min(after) > self._formed:
+            self._world.count("state: all first nodes gone")
+
+    def stopped_as_removed(self, node: int) -> None:
+        if not self.layout.is_removed(node):
+            self._violate("only a removed node is refused", f"node {node} has exited, but is in {self.layout.nodes}")
+
     # At the end.
 
     def unsettled(self, nodes: list[NodeMachine]) -> str | None:
         """Return how the cluster differs from what is wanted, or None if it has settled."""
-        count = len(self.layout.nodes)
+        nodes = [each for each in nodes if not self.layout.is_removed(each.number)]
+        count = len(nodes)
+        if {each.number: "active" for each in nodes} != {each.node: each.state for each in self.layout.nodes}:
+            return f"the nodes {[each.number for each in nodes]} are recorded as {self.layout.nodes}"
+        loads = [sum(each.number in self.voters(group) for group in self._groups if group) for each in nodes]
+        if max(loads) - min(loads) > 1:
+            return f"the nodes have {loads} replicas of lock groups"
         for each in self.layout.groups:
             group, voters = each.group, self.voters(each.group)
             size = self.layout.replicas if group != META_GROUP else min(count - (count + 1) % 2, 5)
@@ -260,6 +301,10 @@ class Membership:
                 if node not in voters and (phase is not None or files):
                     return f"node {node} still has {files or 'a replica'} of group {group}"
         return None
+
+
+def _is_majority(nodes: set[int], voters: tuple[int, ...]) -> bool:
+    return 2 * len(nodes.intersection(voters)) > len(voters)
 
 
 def _has(replica: Replica, index: int, term: int, last: int) -> bool:

@@ -10,6 +10,7 @@ drop or duplicate individual writes, which the Raft engine must tolerate.
 from __future__ import annotations
 
 import asyncio
+import socket
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
@@ -19,6 +20,8 @@ from tests.simulation.loop import Process
 if TYPE_CHECKING:
     from tests.simulation.world import World
 
+SERVICE = "nodes"
+"""The host name that stands for all running nodes, like a headless service."""
 SYN_RETRY_S = 1.0
 RESET_SPREAD_S = 2.0
 """The maximum time between the two ends of a connection noticing a reset."""
@@ -55,6 +58,15 @@ class Network:
         return path
 
     # Connecting.
+
+    def resolve(self, name: str, port: int) -> list[str]:
+        """Return the hosts that a name stands for. ``SERVICE`` stands for all that listen on the port."""
+        if name != SERVICE:
+            return [name]
+        hosts = sorted(host for host, listening in self.listeners if listening == port)
+        if not hosts:
+            raise socket.gaierror(socket.EAI_NONAME, "Name or service not known")
+        return hosts
 
     def listen(self, process: Process, factory: Callable[[], asyncio.Protocol], host: str, port: int) -> Server:
         if (host, port) in self.listeners:

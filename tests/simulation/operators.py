@@ -42,16 +42,21 @@ class Operator:
         assert self._machine.process is not None
         self._machine.process.spawn(work, name)
 
-    async def insist(self, fields: Fields) -> Fields:
-        """Repeat an administrative request through any router until it succeeds, and return the response."""
+    async def insist(self, fields: Fields, unless: str = "") -> Any:
+        """Repeat an administrative request through any router until it succeeds, and return its result.
+
+        Return None instead if it is refused with the code ``unless``.
+        """
         request = self._front.request("admin", fields, "")
         while True:
             router = self._machine.chance.choice(self._machine.routers)
             try:
                 async with asyncio.timeout(PATIENCE_S):
                     came = await ask(Call(), router.host, self._front.port, request)
-                return self._front.answer("admin", came)
+                return self._front.answer("admin", came)["result"]
             except (Refused, NoAnswer, TimeoutError) as error:
+                if isinstance(error, Refused) and error.code == unless:
+                    return None
                 self.refusal = repr(error)
                 await asyncio.sleep(AGAIN_S)
 

@@ -5,17 +5,19 @@ from __future__ import annotations
 import asyncio
 import random
 import signal
-from collections.abc import Callable
-from typing import TYPE_CHECKING
+from collections.abc import Callable, Sequence
+from typing import TYPE_CHECKING, Self
 
 import holdfast
 from holdfast._client.connecting import Connecting
 from holdfast._transport.aio import Link
 from holdfast._transport.url import Address
+from holdfast.protocol.join_tokens import JoinToken
 from holdfast.servers.formation import FormationError, FormationFile
 from holdfast_router.process import Router
 from holdfast_shard.formation import Formation, fill_directory
 from holdfast_shard.node.environment import NodeEnvironment
+from holdfast_shard.node.joining import JoinSettings, join
 from holdfast_shard.node.process import Node
 from holdfast_shard.raft import LogDamaged, Replica, ReplicaConfig
 from holdfast_shard.raft.disk import DiskError
@@ -106,19 +108,38 @@ class Machine:
 class NodeMachine(Machine):
     """A node and its disk. ``on_start`` is called after a process has been constructed and before it listens."""
 
-    def __init__(
-        self, world: World, number: int, formation: Formation, on_start: Callable[[NodeMachine], None]
-    ) -> None:
-        super().__init__(world, f"node{number}")
-        self.number = number
+    def __init__(self, world: World, host: str, on_start: Callable[[NodeMachine], None]) -> None:
+        """Create a machine with an empty disk."""
+        super().__init__(world, host)
+        self.number = 0
+        """The node number, or 0 until the node has joined."""
         self.port = NODE_PORT
         """The port on which the next process listens."""
         self.disk = SimDisk(seed=self.chance.getrandbits(32), sector_bytes=SECTOR_BYTES)
-        fill_directory(self.disk, formation, number)
+        self.is_old_copy = False
+        """Whether the disk is an earlier copy of the node's own."""
         self.node: Node | None = None
         self.failure: BaseException | None = None
         """The error with which the last process exited by itself."""
         self._on_start = on_start
+        self._hints: list[str] = []
+        self._token: JoinToken | None = None
+
+    @classmethod
+    def formed(cls, world: World, number: int, formation: Formation, on_start: Callable[[Self], None]) -> Self:
+        """Return a machine with the data directory of one of the formation's nodes."""
+        machine = cls(world, f"node{number}", on_start)
+        machine.number = number
+        fill_directory(machine.disk, formation, number)
+        return machine
+
+    def join_with(self, addresses: list[str], token: JoinToken | None) -> None:
+        """Run every process with ``--join`` and this token."""
+        self._hints, self._token = addresses, token
+
+    @property
+    def address(self) -> str:
+        return f"{self.host}:{self.port}"
 
     @property
     def replicas(self) -> dict[int, Replica]:
@@ -139,7 +160,11 @@ class NodeMachine(Machine):
             self.world.stream(f"engine of {process.name}"),
         )
         try:
-            self.node = Node(environment, f"{self.host}:{self.port}", config=CONFIG)
+            if self._hints:
+                settings = JoinSettings(self._hints, lambda: self._token, self.address)
+                await join(self.disk, settings, None, self.world.stream(f"identity of {process.name}").randbytes)
+            self.node = Node(environment, self.address, config=CONFIG, hints=self._hints)
+            self.number = self.node.record.node
             self._on_start(self)
             await self.node.run()
             self.node.heed_signals()
@@ -163,9 +188,10 @@ class NodeMachine(Machine):
 
 
 class RouterMachine(Machine):
-    def __init__(self, world: World, number: int, formation: FormationFile) -> None:
+    def __init__(self, world: World, number: int, formation: FormationFile, join: Sequence[str] = ()) -> None:
         super().__init__(world, f"router{number}")
         self._formation = formation
+        self._join = join
         self._terminated: Process | None = None
 
     @property
@@ -182,7 +208,7 @@ class RouterMachine(Machine):
         process.spawn(self._main(process), "main")
 
     async def _main(self, process: Process) -> None:
-        router = Router(self._formation, draw=self.world.stream(f"draws of {process.name}").randbytes)
+        router = Router(self._formation, draw=self.world.stream(f"draws of {process.name}").randbytes, join=self._join)
         await router.listen(self.host, ROUTER_PORT, None)
         await router.listen_http(self.host, HTTP_PORT, None)
         await serve_rpcs(router, self.host)

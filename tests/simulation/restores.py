@@ -217,20 +217,21 @@ class Disaster:
             writer.finish()
 
     def _restore(self, path: Path) -> Logs:
-        """Start new servers at the addresses of the old ones, and return the checker of their logs."""
+        """Start new servers at the addresses of the first ones, and return the checker of their logs."""
         world, how, chance = self._world, self._how, self._world.stream("restored cluster")
-        addresses = [f"{machine.host}:{NODE_PORT}" for machine in self._nodes]
-        disks = {each.number: SimDisk(seed=each.number, sector_bytes=SECTOR_BYTES) for each in self._nodes}
+        numbers = range(1, len(self._nodes) + 1)
+        addresses = [f"node{number}:{NODE_PORT}" for number in numbers]
+        disks = {number: SimDisk(seed=number, sector_bytes=SECTOR_BYTES) for number in numbers}
         with Backup(path) as backup, mock.patch("secrets.token_hex", lambda size: chance.randbytes(size).hex()):
             restore = Restore(
-                backup, addresses, replicas=min(len(addresses), 3), closed_ms=int(TTL_S * 1000),
+                backup, addresses, replicas=3 if len(addresses) >= 3 else 1, closed_ms=int(TTL_S * 1000),
                 rerun_windows=how.rerun_windows, now_ms=self._now_ms(how.restorer_ahead_s),
             )  # fmt: skip
             restore.fill(disks)
         formation = restore.formation
         logs = Logs(Watch(world, formation), 0)
         logs.inherit(self._old_logs)
-        self._nodes = [NodeMachine(world, number, formation, logs.watch_node) for number in disks]
+        self._nodes = [NodeMachine.formed(world, number, formation, logs.watch_node) for number in disks]
         for node in self._nodes:
             node.disk = disks[node.number]
             node.disk.crash(chance)
@@ -239,7 +240,7 @@ class Disaster:
         routers = [RouterMachine(world, number, file) for number in range(1, len(self._routers) + 1)]
         nemesis = Nemesis(world, self._nodes, routers, [])
         if how.loses_disk and len(self._nodes) > 1:
-            nemesis._replace(self._nodes[0])
+            nemesis.replace_disks(self._nodes[:1])
         for machine in (*self._nodes, *routers):
             machine.starts = STARTS_BEFORE
             machine.start()

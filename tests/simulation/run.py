@@ -31,7 +31,7 @@ from holdfast_shard.formation import BUILT_IN_TENANT, VERSION_OF_LEVEL_1, Format
 from holdfast_shard.machine import META_GROUP
 from tests.simulation.agents import with_agent
 from tests.simulation.ambushes import Ambushes
-from tests.simulation.changes import Changes
+from tests.simulation.changes import Changes, join_addresses
 from tests.simulation.faults import Nemesis
 from tests.simulation.idle import Idle
 from tests.simulation.lines import is_cut, listen
@@ -51,6 +51,7 @@ from tests.simulation.processes import (
 )
 from tests.simulation.recipes.workload import Recipes
 from tests.simulation.restores import Disaster, drawn_circumstances
+from tests.simulation.seeds import REMOVALS
 from tests.simulation.tunnels import TunnelMachine
 from tests.simulation.watch import NEIGHBOUR, Watch
 from tests.simulation.without_sdk import without_sdk
@@ -178,10 +179,16 @@ class Run:
         self.watch = Watch(world, formation)
         self.logs = Logs(self.watch, plan.total)
         self.nodes = [
-            NodeMachine(world, number, formation, self.logs.watch_node) for number in range(1, plan.nodes + 1)
+            NodeMachine.formed(world, number, formation, self.logs.watch_node) for number in range(1, plan.nodes + 1)
         ]
         file = FormationFile(formation.cluster, formation.secret, formation.nodes, formation.groups)
-        self.routers = [RouterMachine(world, number, file) for number in range(1, plan.routers + 1)]
+        # Without --join, a router finds the cluster only as long as one of the nodes that it knows remains.
+        join = join_addresses(plan) if any(change.what in REMOVALS for change in plan.changes) else []
+        if any(fault.what == "move_node" for fault in plan.faults):
+            # The one node that keeps its address may be among those that go.
+            for node in self.nodes:
+                node.join_with(join, None)
+        self.routers = [RouterMachine(world, number, file, join) for number in range(1, plan.routers + 1)]
         self.recipes = Recipes(self.watch, plan)
         self.applications = [
             Applier(
@@ -194,7 +201,7 @@ class Run:
             for number, client in enumerate(plan.clients, start=1)
         ]
 
-        self.idle = Idle(self.watch, self.logs, (*self.nodes, *self.routers))
+        self.idle = Idle(self.watch, self.logs, self.nodes, self.routers)
         machine = ClientMachine(world, "operator", self.routers, KEY)
         self.operator = Operator(machine, self.idle, OPERATOR_KEY, upgrades=plan.upgrades and plan.level < NEWEST)
 
@@ -235,6 +242,8 @@ class Run:
         patches.enter_context(mock.patch("holdfast.protocol.limits.STEPS_PER_ENTRY_MAX", self.plan.steps_max))
         for place in LISTED if self.plan.listed_max else ():
             patches.enter_context(mock.patch(place, self.plan.listed_max))
+        if self.plan.changes:
+            patches.enter_context(mock.patch("holdfast_shard.node.old_copies.EXCHANGE_S", 0.5))
         if self.plan.outage is not None:  # It needs the replicas to stay where the formation has put them.
             patches.enter_context(mock.patch("holdfast_shard.node.placement.MOVES_MAX", 0))
         with _only_simulated_clocks(self.world), dispatch, drawn, metrics, patches:
@@ -282,9 +291,10 @@ class Run:
         self.operator.start()
         if self.plan.neighbour:
             self.neighbour.start()
-        changes = Changes(world, self.operator, self.logs.membership, self.nodes)
+        nemesis.on_removed = self.logs.membership.stopped_as_removed
+        changes = Changes(world, self.plan, self.operator, nemesis, self.logs, self.nodes)
         if self.plan.changes:
-            changes.start(self.plan.changes)
+            changes.start()
         self.logs.membership.on_moment = Ambushes(world, self.plan, nemesis, self.nodes).on_moment
         nemesis.schedule(self.plan.faults)
         world.run(self.plan.faults_end)

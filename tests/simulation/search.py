@@ -138,11 +138,19 @@ STATES = (
 CHANGE_STATES = (
     *MOMENTS,
     *(f"ambush: {moment}" for moment in MOMENTS),
+    "all first nodes gone",
     "change settled",
+    "dead node removed",
+    "disk of a changing cluster replaced",
     "list of voters truncated",
     "newcomer withdrawn",
+    "node replaced by its address",
+    "node stopped by NodeRemoved",
+    "node stopped by OldCopy",
+    "removal cancelled",
     "replica deleted and created again",
     "sole voter got a partner",
+    "two disks of a changing cluster replaced",
     "voters of the meta group changed",
 )
 """The states that the runs with changes of the cluster must reach."""

@@ -16,9 +16,18 @@ SMALL = Size(load=0.2, faults=(5, 7), faults_s=(3.0, 5.0), longest_s=2.0)
 """The size of such a run. A change takes less than a second, so many short runs find more than a few long ones."""
 CHANGES_S = (0.8, 5.0)
 """The range of times at which changes begin."""
-NODES = (3, 3, 3, 4, 5)
+NODES = (1, 2, 3, 3, 3, 3, 3, 4, 4, 5)
 OLDER_SHARE = 0.4
 """The fraction of clusters that keep the level that was drawn. An older one changes only after its upgrade."""
+
+NODES_MAX = 6
+CHANGES_MAX = 5
+CHANGE_KINDS = {
+    "set_replicas": 8, "join": 5, "remove": 6, "remove_and_cancel": 2, "lose_and_remove": 4, "replace_by_address": 3,
+    "replace_offline": 3, "put_back_old_copy": 1,
+}  # fmt: skip
+REMOVALS = CHANGE_KINDS.keys() - {"set_replicas", "join", "replace_offline"}
+"""The changes after which a node may be gone."""
 
 MOMENTS = (
     "replica created",
@@ -30,6 +39,9 @@ MOMENTS = (
     "voters recorded",
     "withdrawal begun",
     "replica deleted",
+    "node joined",
+    "node leaving",
+    "node removed",
 )
 """The steps of a change that ``membership.Membership`` announces, and that an ambush can wait for."""
 VICTIMS = ("controller", "leader", "leader", "subject", "subject", "all")
@@ -55,8 +67,7 @@ def make_plan(seed: int) -> Plan:
         return draw_plan(seed)
     chance = random.Random(f"{seed}/changes")
     plan = draw_plan(seed, chance.choice(NODES), SMALL)
-    sizes = [count for count in REPLICA_COUNTS if count <= plan.nodes]
-    replicas = chance.choice(sizes)
+    replicas = chance.choice([count for count in (*REPLICA_COUNTS, 3) if count <= plan.nodes])
     level = plan.level if chance.random() < OLDER_SHARE else NEWEST
     # A corrupted disk may have the only replica of a group, which nothing could replace.
     faults = [replace(fault, what="slow_sync") if fault.what == "rot" else fault for fault in plan.faults]
@@ -71,19 +82,35 @@ def make_plan(seed: int) -> Plan:
         upgrades=True,
         meta_replicas=chance.choice((0, *range(1, plan.nodes + 1))),
         replicas=replicas,
-        changes=_changes(chance, sizes, replicas),
+        changes=_changes(chance, plan.nodes, replicas),
         ambushes=tuple(_ambush(chance) for _ in range(chance.randint(2, 5))),
     )
 
 
-def _changes(chance: random.Random, sizes: list[int], replicas: int) -> tuple[Change, ...]:
-    """Draw changes that each differ from the one before. Some follow so soon that they undo an unfinished one."""
-    changes = []
+def _changes(chance: random.Random, nodes: int, replicas: int) -> tuple[Change, ...]:
+    """Draw changes that are each possible after the ones before. Some follow so soon that they undo another."""
+    changes: list[Change] = []
     at = CHANGES_S[0] + chance.random()
-    while at < CHANGES_S[1]:
-        replicas = chance.choice([count for count in sizes if count != replicas])
-        changes.append(Change(round(at, 3), "set_replicas", replicas))
-        at += chance.choice((0.1, 1.0, 3.0, 5.0)) * chance.random()
+    while at < CHANGES_S[1] and len(changes) < CHANGES_MAX:
+        sizes = [count for count in REPLICA_COUNTS if count <= nodes and count != replicas]
+        possible = {
+            "set_replicas": bool(sizes),
+            "join": nodes < NODES_MAX,
+            "remove": nodes > replicas,
+            "remove_and_cancel": nodes > replicas,
+            "lose_and_remove": nodes > replicas > 1,
+        }
+        kinds = [kind for kind in CHANGE_KINDS if possible.get(kind, replicas > 1)]
+        what, number = chance.choices(kinds, [CHANGE_KINDS[kind] for kind in kinds])[0], chance.randrange(12)
+        if what == "set_replicas":
+            number = replicas = chance.choice(sizes)
+        elif what == "join":
+            number = min(chance.choice((1, 1, 2)), NODES_MAX - nodes)
+            nodes += number
+        elif "remove" in what:
+            nodes -= 1
+        changes.append(Change(round(at, 3), what, number))
+        at += chance.choice((0.1, 1.0, 2.0, 4.0)) * chance.random()
     return tuple(changes)
 
 

@@ -72,12 +72,50 @@ def test_new_voter_keeps_its_replica_without_its_members_file(amount: float) -> 
 
 @pytest.mark.long
 @pytest.mark.parametrize("victim", ["controller", "leader", "subject"])
-def test_change_survives_a_power_failure_at_each_step(victim: str) -> None:
-    moments = [moment for moment in MOMENTS if moment != "withdrawal begun"]
+@pytest.mark.parametrize("half", [0, 1])
+def test_change_survives_a_power_failure_at_each_step(victim: str, half: int) -> None:
+    """Each run hits every other step, because the next one may pass while the victim is still down."""
+    moments = [moment for moment in MOMENTS if not moment.startswith(("withdrawal", "node"))][half::2]
     ambushes = tuple(Ambush(moment, victim, "power_node", seconds=0.0) for moment in moments)
     reaches = tuple(f"ambush: {moment}" for moment in moments)
-    faults = (Fault(14.0, "slew"),)  # Ambushes end with the last fault.
-    _check(_replicas(1.0, 3), _replicas(9.0, 1), replicas=1, faults=faults, ambushes=ambushes, reaches=reaches)
+    faults = (Fault(8.0, "slew"),)  # Ambushes end with the last fault.
+    _check(_replicas(1.0, 3), _replicas(5.0, 1), replicas=1, faults=faults, ambushes=ambushes, reaches=reaches)
+
+
+def test_newcomer_replaces_a_dead_node_at_its_address() -> None:
+    _check(Change(1.0, "replace_by_address"), reaches=("node replaced by its address",))
+
+
+@pytest.mark.long
+def test_restarted_router_finds_a_cluster_whose_first_node_is_gone() -> None:
+    changes = (Change(1.0, "join", 1), Change(1.0, "remove"))
+    reaches = ("all first nodes gone", "node stopped by NodeRemoved")
+    _check(*changes, nodes=1, faults=(Fault(3.0, "kill_router"),), reaches=reaches)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("victim", ["controller", "subject"])
+def test_join_and_removal_survive_a_power_failure_at_each_step(victim: str) -> None:
+    moments = [moment for moment in MOMENTS if moment.startswith("node")]
+    ambushes = tuple(Ambush(moment, victim, "power_node", seconds=0.0) for moment in moments)
+    reaches = tuple(f"ambush: {moment}" for moment in moments)
+    changes = (Change(1.0, "join", 1), Change(1.0, "remove"))
+    _check(*changes, faults=(Fault(8.0, "slew"),), ambushes=ambushes, reaches=reaches)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    ("what", "state"),
+    [
+        ("lose_and_remove", "dead node removed"),
+        ("remove_and_cancel", "removal cancelled"),
+        ("replace_offline", "two disks of a changing cluster replaced"),
+        ("put_back_old_copy", "node stopped by OldCopy"),
+    ],
+)
+def test_cluster_that_has_grown_to_five_nodes_heals(what: str, state: str) -> None:
+    replicas = 5 if what == "replace_offline" else 3
+    _check(Change(0.8, "join", 2), _replicas(0.8, replicas), Change(2.5, what), reaches=(state,))
 
 
 @pytest.mark.long
