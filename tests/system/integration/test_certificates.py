@@ -259,11 +259,11 @@ def test_non_loopback_listener_without_tls_requires_plaintext_option(tmp_path: P
 
 
 def test_router_refuses_to_send_secret_to_remote_nodes_in_plaintext(tmp_path: Path) -> None:
-    assert (
-        command("node", "form", "--nodes", "192.0.2.1:7001", "--replicas", "1", "--out", str(tmp_path)).returncode == 0
-    )
+    # This is not a loopback address, but a connection to it would stay on this machine if the check failed.
+    address = f"0.0.0.0:{free_ports(1)[0]}"
+    assert command("node", "form", "--nodes", address, "--replicas", "1", "--out", str(tmp_path)).returncode == 0
     router = command("router", "--formation", str(tmp_path / "formation.json"), "--listen", "127.0.0.1:0")
-    assert (router.returncode, "192.0.2.1:7001" in router.stderr) == (2, True), router.stderr
+    assert (router.returncode, address in router.stderr) == (2, True), router.stderr
 
 
 def test_http_requires_client_certificate_when_client_ca_is_set(secured: LocalCluster) -> None:
