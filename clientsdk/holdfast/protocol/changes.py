@@ -106,6 +106,8 @@ class SetCluster(Struct, frozen=True, tag="cluster.set", forbid_unknown_fields=T
 
     replicas: int | None = None
     """The number of replicas of each lock group: 1, 3 or 5."""
+    leader_zone: str | None = None
+    """The zone or region in which leaders should be. An empty string lets them be anywhere."""
 
 
 class RemoveNode(Struct, frozen=True, tag="node.remove", forbid_unknown_fields=True):

@@ -27,6 +27,8 @@ class NodeLayout(Struct, frozen=True):
     identity: str
     state: NodeState = "active"
     """A node is ``joining`` until it has its first replicas, and ``leaving`` until no group includes it."""
+    zone: str = ""
+    """The zone that the node has last reported. A node without one counts as a zone of its own."""
 
 
 class GroupLayout(Struct, frozen=True):
@@ -67,6 +69,8 @@ class Layout(Struct, frozen=True):
     """All groups in ascending order, beginning with the meta group."""
     last_node: Number = 0
     """The highest number that a node has ever had. No number is given twice."""
+    leader_zone: str = ""
+    """The zone or region in which leaders should be, or an empty string."""
 
     @property
     def staying(self) -> list[int]:

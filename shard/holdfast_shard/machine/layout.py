@@ -6,7 +6,7 @@ even if the controller's commands to a group arrive late (``docs/internals/archi
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from typing import Final
 
 import msgspec
@@ -27,9 +27,12 @@ from holdfast.protocol.layout import (
 )
 from holdfast.protocol.limits import NODES_MAX
 from holdfast.protocol.messages import GroupRecord, MetaRecord, NodeRecord
+from holdfast.protocol.zones import is_zone, nodes_in, zone_rule
 
 from .audit import View
 from .joins import IDENTITY, Join, JoinTokens, decode_join_tokens
+
+ZONES_NAMED_MAX: Final = 20
 
 
 class Committed(msgspec.Struct, array_like=True, frozen=True, tag=0):
@@ -54,7 +57,14 @@ class Joined(msgspec.Struct, array_like=True, frozen=True, tag=2):
     node: Number
 
 
-Record = Committed | Wanted | Joined
+class Zoned(msgspec.Struct, array_like=True, frozen=True, tag=3):
+    """The record of the zone that a node reports."""
+
+    node: Number
+    zone: str
+
+
+Record = Committed | Wanted | Joined | Zoned
 
 
 class Arrangement(msgspec.Struct, array_like=True, frozen=True):
@@ -93,19 +103,15 @@ class LayoutState:
 
     def _set(self, action: SetCluster, version: int) -> tuple[View, View]:
         layout = self.current
-        if action.replicas is None:
-            return {}, {}
-        if action.replicas not in REPLICA_COUNTS:
-            raise InvalidArgument(f"replicas must be 1, 3 or 5, got {action.replicas}")
-        nodes = len(layout.staying)
-        if action.replicas > nodes:
-            leaving = "" if nodes == len(layout.nodes) else " that are not leaving"
-            raise Conflict(
-                f"{action.replicas} replicas need at least {action.replicas} nodes, but the cluster has {nodes}"
-                f"{leaving}: add {action.replicas - nodes} more first"
-            )
-        self._adopt(replace(layout, replicas=action.replicas), version)
-        return {"replicas": layout.replicas}, {"replicas": action.replicas}
+        after: View = {}
+        if action.replicas is not None:
+            _check_replicas(layout, action.replicas)
+            after["replicas"] = action.replicas
+        if action.leader_zone is not None:
+            _check_leader_zone(layout, action.leader_zone)
+            after["leader_zone"] = action.leader_zone
+        self._adopt(replace(layout, **after), version)
+        return {name: getattr(layout, name) for name in after}, after
 
     def _remove(self, action: RemoveNode, version: int) -> tuple[View, View]:
         layout, number = self.current, action.node
@@ -139,6 +145,8 @@ class LayoutState:
         self.tokens.check(join)
         if IDENTITY.fullmatch(join.identity) is None:
             raise InvalidArgument("a node's identity must be 1 to 64 letters, digits and hyphens")
+        if not is_zone(join.zone):
+            raise InvalidArgument(zone_rule("a node's zone"))
         if self.current.node_with(join.identity) is not None:
             return []
         owners = [each.node for each in nodes if each.address == join.address]
@@ -153,10 +161,10 @@ class LayoutState:
             raise Conflict(f"the cluster already has {NODES_MAX} nodes: remove one first")
         return staying
 
-    def join(self, identity: str, replaced: Collection[int], version: int) -> int:
+    def join(self, join: Join, replaced: Collection[int], version: int) -> int:
         """Add a node that has passed :meth:`check_join`, and return its number."""
         layout = _with_state(self.current, replaced, "leaving")
-        node = NodeLayout(layout.last_node + 1, identity, "joining")
+        node = NodeLayout(layout.last_node + 1, join.identity, "joining", join.zone)
         self._adopt(replace(layout, nodes=(*layout.nodes, node), last_node=node.node), version)
         return node.node
 
@@ -166,22 +174,16 @@ class LayoutState:
         layout = self.current
         if arrangement.planned_on != layout.version:
             return Status.STALE
-        groups = {each.group: each for each in layout.groups}
-        nodes, staying = {each.node for each in layout.nodes}, set(layout.staying)
+        nodes, groups = {each.node: each for each in layout.nodes}, {each.group: each for each in layout.groups}
         for record in arrangement.records:
-            if isinstance(record, Joined):
-                layout = _with_state(layout, staying & {record.node}, "active")
-                continue
-            group = groups.get(record.group)
-            if group is None or not record.voters or len(nodes.intersection(record.voters)) != len(record.voters):
+            is_valid = (
+                _record_node(nodes, record)
+                if isinstance(record, Joined | Zoned)
+                else _record_group(groups, nodes, record, version)
+            )
+            if not is_valid:
                 return Status.INVALID
-            if isinstance(record, Committed) and record.index > group.index:
-                groups[group.group] = _with_voters(group, record)
-            elif isinstance(record, Wanted) and staying.issuperset(set(record.voters) - set(group.voters)):
-                groups[group.group] = _with_wanted(group, record.voters, version)
-            else:
-                return Status.INVALID
-        self._adopt(replace(layout, groups=tuple(groups.values())), version)
+        self._adopt(replace(layout, nodes=tuple(nodes.values()), groups=tuple(groups.values())), version)
         return Status.OK
 
     def _adopt(self, layout: Layout, version: int) -> None:
@@ -220,6 +222,27 @@ class LayoutState:
         return state
 
 
+def _check_replicas(layout: Layout, replicas: int) -> None:
+    if replicas not in REPLICA_COUNTS:
+        raise InvalidArgument(f"replicas must be 1, 3 or 5, got {replicas}")
+    nodes = len(layout.staying)
+    if replicas > nodes:
+        leaving = "" if nodes == len(layout.nodes) else " that are not leaving"
+        raise Conflict(
+            f"{replicas} replicas need at least {replicas} nodes, but the cluster has {nodes}{leaving}: "
+            f"add {replicas - nodes} more first"
+        )
+
+
+def _check_leader_zone(layout: Layout, zone: str) -> None:
+    if not is_zone(zone):
+        raise InvalidArgument(zone_rule("the leader zone"))
+    if zone and not nodes_in(layout, zone):
+        zones = ", ".join(sorted({each.zone for each in layout.nodes if each.zone})[:ZONES_NAMED_MAX])
+        choice = f"choose one that has nodes ({zones}), or " if zones else ""
+        raise Conflict(f"no node is in the zone or region {zone}: {choice}start a node there with --zone")
+
+
 def _with_state(layout: Layout, numbers: Collection[int], state: NodeState) -> Layout:
     nodes = tuple(replace(each, state=state) if each.node in numbers else each for each in layout.nodes)
     return replace(layout, nodes=nodes)
@@ -236,6 +259,32 @@ def _kept(layout: Layout, node: int) -> Layout:
 def _has_left(node: NodeLayout, layout: Layout) -> bool:
     """Return whether a removal is complete. It does not wait for the node itself, which may be gone for ever."""
     return node.state == "leaving" and not any(group.includes(node.node) for group in layout.groups)
+
+
+def _record_node(nodes: dict[int, NodeLayout], record: Joined | Zoned) -> bool:
+    """Apply a record to ``nodes``, and return whether it is valid."""
+    node = nodes.get(record.node)
+    if node is None or (isinstance(record, Zoned) and not is_zone(record.zone)):
+        return False
+    if isinstance(record, Zoned):
+        nodes[node.node] = replace(node, zone=record.zone)
+    elif node.state == "joining":
+        nodes[node.node] = replace(node, state="active")
+    return True
+
+
+def _record_group(
+    groups: dict[int, GroupLayout], nodes: Mapping[int, NodeLayout], record: Committed | Wanted, version: int
+) -> bool:
+    """Apply a record to ``groups``, and return whether it is valid."""
+    group, voters = groups.get(record.group), nodes.keys() & record.voters
+    if group is None or not voters or len(voters) != len(record.voters):
+        return False
+    if isinstance(record, Committed):
+        groups[group.group] = _with_voters(group, record)
+        return record.index > group.index
+    groups[group.group] = _with_wanted(group, record.voters, version)
+    return all(nodes[node].state != "leaving" for node in voters.difference(group.voters))
 
 
 def _with_voters(group: GroupLayout, config: Committed) -> GroupLayout:

@@ -179,10 +179,12 @@ class MetaMachine(BaseMachine):
         except (*UNREADABLE, HoldfastError):
             return Status.INVALID
         if self.layout.node_with(join.identity) is None:
-            node = self._layout.join(join.identity, replaced, self.version + 1)
+            node = self._layout.join(join, replaced, self.version + 1)
             nodes = (*self._record.nodes, NodeRecord(node, join.address, join.identity))
             self._record = self._layout.applied_to(replace(self._record, nodes=nodes))
             after: View = {"address": join.address, "token": join.token_id}
+            if join.zone:
+                after["zone"] = join.zone
             if replaced:
                 after["replaces"] = ", ".join(map(str, replaced))
             self.tenancy.audit.append(

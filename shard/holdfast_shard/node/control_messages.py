@@ -10,7 +10,7 @@ from holdfast.protocol.frames import decoder
 
 from ..raft.voters import VoterList
 
-Reason = Literal["balance", "slow", "membership"]
+Reason = Literal["balance", "slow", "membership", "zone"]
 
 
 class ReplicaReport(msgspec.Struct, frozen=True):
@@ -45,6 +45,7 @@ class NodeReport(msgspec.Struct, frozen=True):
     """Whether the node takes no part in transfers for balance or because of a slow node."""
     layout_version: int = 0
     """The version of the layout that the node has synced to disk and acted on."""
+    zone: str = ""
 
 
 class Transfer(msgspec.Struct, frozen=True):

@@ -18,6 +18,7 @@ from holdfast.protocol.layout import ControllerView, Layout
 from holdfast.protocol.levels import HARDENED
 from holdfast.protocol.messages import Msg, Welcome
 from holdfast.protocol.stream import Connection
+from holdfast.protocol.zones import nodes_in, zone_warnings
 
 from ..machine import MetaMachine
 from ..machine.layout import Arrangement
@@ -159,8 +160,8 @@ class Controller:
         reports = {node: report for node, (at, report) in self._reports.items() if now - at < REPORT_KEPT_S}
         plan = MembershipPlan(meta.layout, reports, self._balance.slow)
         if meta.level >= HARDENED:
-            plan.choose()
-        steps = self._choose_transfers(reports, plan.changing)
+            plan.choose(is_placed=self._was_settled(meta.layout, reports))
+        steps = self._choose_transfers(meta.layout, reports, plan.changing)
         steps = replace(
             steps,
             transfers=(*plan.transfers, *steps.transfers),
@@ -174,11 +175,18 @@ class Controller:
         self._send(Msg.STEPS, encode(steps))
         self._local.execute(steps)
 
-    def _choose_transfers(self, reports: Mapping[int, NodeReport], changing: Collection[int]) -> Steps:
+    def _was_settled(self, layout: Layout, up: Collection[int]) -> bool:
+        view = self.view
+        if view is None or view.level < HARDENED:
+            return False
+        return view.settled and view.layout is layout and set(view.up) == set(up)
+
+    def _choose_transfers(self, layout: Layout, reports: Mapping[int, NodeReport], changing: Collection[int]) -> Steps:
         if not self._is_regular:
             return replace(self._balance, transfers=(), history=self._local.history())
         self._regular_at = max(self._regular_at, self._now() + ROUND_S - RESPONSE_S)
-        self._balance = choose_steps(reports, self._local.history(), self._late, changing)
+        preferred = nodes_in(layout, layout.leader_zone)
+        self._balance = choose_steps(reports, self._local.history(), self._late, changing, preferred)
         return self._balance
 
     def _conclude(self, meta: MetaMachine, up: Collection[int], plan: MembershipPlan) -> None:
@@ -189,7 +197,7 @@ class Controller:
         slow = tuple(sorted(self._balance.slow))
         self.view = ControllerView(
             meta.layout, meta.version, meta.level, tuple(sorted(up)), slow, plan.leaders, waiting,
-            settled=not waiting, join_tokens=meta.join_tokens,
+            settled=not waiting, warnings=tuple(zone_warnings(meta.layout)), join_tokens=meta.join_tokens,
         )  # fmt: skip
         self._schedule(self._quick_s if waiting else 2 * ROUND_S)
         self._quick_s = min(2 * self._quick_s, 2 * ROUND_S)

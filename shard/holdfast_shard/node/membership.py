@@ -11,9 +11,10 @@ from collections.abc import Collection, Iterable, Mapping
 
 from holdfast.protocol.cluster import Waiting
 from holdfast.protocol.layout import GroupLayout, Layout
+from holdfast.protocol.zones import nodes_in
 
 from ..machine import META_GROUP
-from ..machine.layout import Committed, Joined, Record, Wanted
+from ..machine.layout import Committed, Joined, Record, Wanted, Zoned
 from .control_messages import Configure, NodeReport, ReplicaReport, Transfer
 from .placement import place, wanted_size
 from .planning import find_leaders, has_caught_up, replicas_by_group
@@ -41,24 +42,41 @@ class MembershipPlan:
         self.configures: list[Configure] = []
         self.transfers: list[Transfer] = []
         self.waiting: list[Waiting] = []
-        """One item for each group whose voters are not as wanted, and for each node that is joining."""
-        self.changing: set[int] = set()
+        """One item for each group whose voters are not as wanted, and for each node that joins or has a new zone."""
+        self.changing = {group.group for group in layout.groups if group.newcomers or group.outgoing}
         """The groups that are adding or removing a voter."""
 
-    def choose(self) -> None:
-        """Choose the next step of every group."""
-        connected = {peer for report in self._reports.values() for peer in report.connected_s}
-        down = {each.node for each in self._layout.nodes} - connected - self._reports.keys()
-        placement = place(self._layout, self._reports.keys(), down, self.leaders)
+    def choose(self, *, is_placed: bool = False) -> None:
+        """Choose the next step of every group.
+
+        ``is_placed`` means that an earlier round found nothing to change in this layout with the same nodes up. The
+        placement, which is the costly part, is then not repeated.
+        """
+        self._record_zones()
+        if self.records:
+            return  # The placement must take the new zones into account.
+        placement = self._place(keep=is_placed)
         for group in self._layout.groups:
-            if group.newcomers or group.outgoing:
-                self.changing.add(group.group)
             obstacle = self._record(group, placement[group.group]) or self._advance(group)
             if obstacle is not None:
                 self.waiting.append(obstacle)
         for node in self._layout.nodes:
             if node.state == "joining":
                 self.waiting.append(self._finish_joining(node.node, placement))
+
+    def _record_zones(self) -> None:
+        for node in self._layout.nodes:
+            report = self._reports.get(node.node)
+            if report is not None and report.zone != node.zone:
+                self.records.append(Zoned(node.node, report.zone))
+                self.waiting.append(Waiting(META_GROUP, "catching_up", f"node {node.node} has a new zone"))
+
+    def _place(self, *, keep: bool) -> dict[int, set[int]]:
+        if keep:
+            return {group.group: group.wanted for group in self._layout.groups}
+        connected = {peer for report in self._reports.values() for peer in report.connected_s}
+        down = {each.node for each in self._layout.nodes} - connected - self._reports.keys()
+        return place(self._layout, self._reports.keys(), down, self.leaders)
 
     def _finish_joining(self, node: int, placement: Mapping[int, set[int]]) -> Waiting:
         """Record that a node has joined, once it votes wherever it is wanted."""
@@ -167,7 +185,8 @@ class MembershipPlan:
         if not targets:
             others = set(group.voters) - {leader}
             return self._lagging(group, f"needs another leader to remove node {leader}", others)
-        target = min(targets, key=lambda each: (each in self._slow, self._led[each], each))
+        preferred = nodes_in(self._layout, self._layout.leader_zone)
+        target = min(targets, key=lambda each: (each in self._slow, each not in preferred, self._led[each], each))
         self._led[target] += 1
         self.transfers.append(Transfer(group.group, report.term, leader, target, "membership"))
         return _waits(group, "catching_up", f"is changing its leader to node {target} to remove node {leader}")

@@ -22,19 +22,25 @@ MOVE_EVERY_S: Final = 60.0
 
 
 def choose_steps(
-    reports: Mapping[int, NodeReport], history: History, late: Collection[int] = (), changing: Collection[int] = ()
+    reports: Mapping[int, NodeReport],
+    history: History,
+    late: Collection[int] = (),
+    changing: Collection[int] = (),
+    preferred: Collection[int] = (),
 ) -> Steps:
-    """Return the transfers that take leaders off slow nodes, or else those that spread leaders more evenly.
+    """Return the transfers that take leaders off slow nodes, or else into the leader zone, or else spread them evenly.
 
     ``late`` names the nodes whose reports are from an earlier round. They may have stopped, so they take over nothing.
     ``changing`` names the groups whose voters are changing. They do not move for balance, because a new leader would
-    send its learners another snapshot.
+    send its learners another snapshot. ``preferred`` names the nodes in the leader zone.
     """
     slow = find_slow(reports)
     slow_s = {node: age_s for node, age_s in history.slow_s.items() if age_s < RECOVERED_S} | dict.fromkeys(slow, 0.0)
     moved_s = {group: age_s for group, age_s in history.moved_s.items() if age_s < MOVE_EVERY_S}
-    plan = _Plan(reports, slow_s, moved_s, late, changing)
+    plan = _Plan(reports, slow_s, moved_s, late, changing, preferred)
     plan.relieve(slow, _outliers({node: report.sync_s for node, report in reports.items()}))
+    if not plan.transfers:
+        plan.attract()
     if not plan.transfers:
         plan.balance()
     moved_s |= {each.group: 0.0 for each in plan.transfers if each.reason == "balance"}
@@ -101,12 +107,14 @@ class _Plan:
         moved_s: Mapping[int, float],
         late: Collection[int],
         changing: Collection[int],
+        preferred: Collection[int],
     ) -> None:
         self._reports = {node: report for node, report in sorted(reports.items()) if not report.keeps_leaders}
         self._slow_s = slow_s
         self._moved_s = moved_s
         self._late = late
         self._changing = changing
+        self._preferred = preferred
         self._replicas = replicas_by_group(self._reports)
         self._led: dict[int, list[int]] = {node: [] for node in self._reports}
         for group, leader in find_leaders(self._replicas).items():
@@ -127,7 +135,8 @@ class _Plan:
                 obstacles = {node: self.obstacle(group, source, node) for node in self._followers(group, source)}
                 targets = [node for node, obstacle in obstacles.items() if not obstacle]
                 if targets:
-                    self._move(group, source, min(targets, key=self._load), "slow")
+                    inside = [node for node in targets if node in self._preferred]
+                    self._move(group, source, min(inside or targets, key=self._load), "slow")
                 else:
                     why = ", and ".join(obstacles.values()) or "no other node can take it over"
                     self.waiting.append(f"group {group} should leave the slow node {source}, but {why}")
@@ -139,6 +148,23 @@ class _Plan:
         """
         nodes = self._replicas[group].keys()
         return 2 * len(nodes & self._slow_s.keys()) > len(nodes)
+
+    def attract(self) -> None:
+        """Move groups into the leader zone. Each node takes part in at most one transfer."""
+        busy: set[int] = set()
+        for source in sorted(self._led.keys() - self._preferred) if self._preferred else ():
+            for group in self._movable(source):
+                inside = [node for node in self._followers(group, source) if node in self._preferred]
+                obstacles = {node: self.obstacle(group, source, node) for node in inside}
+                targets = [node for node in inside if not obstacles[node] and node not in busy]
+                if targets:
+                    target = min(targets, key=self._load)
+                    self._move(group, source, target, "zone")
+                    busy.add(target)
+                    break
+                if inside and all(obstacles.values()):
+                    why = ", and ".join(obstacles.values())
+                    self.waiting.append(f"group {group} should move into the leader zone, but {why}")
 
     def balance(self) -> None:
         """Move groups towards nodes that lead at least two fewer. Each node takes part in at most one transfer."""
@@ -181,7 +207,7 @@ class _Plan:
                 (group, target)
                 for group in self._movable(node)
                 if group not in self._moved_s
-                for target in self._followers(group, node)
+                for target in self._alternatives(group, node)
                 if target not in seen and not self.obstacle(group, node, target)
             ]
             for group, target in sorted(moves, key=lambda move: self._load(move[1])):
@@ -195,7 +221,7 @@ class _Plan:
     def _explain(self, source: int, newcomer: str) -> None:
         """Note why ``source`` keeps its groups although another member of one of them leads at least two fewer."""
         for group in self._movable(source):
-            for target in self._followers(group, source):
+            for target in self._alternatives(group, source):
                 if self._load(target) <= self._load(source) - 2:
                     moved = f"the group has moved within the last {MOVE_EVERY_S:.0f} s"
                     why = self.obstacle(group, source, target) or newcomer or moved
@@ -214,6 +240,11 @@ class _Plan:
         The meta group comes last, because moving it takes little load away and restarts the controller.
         """
         return [group for group in reversed(self._led[node]) if group not in self._changing]
+
+    def _alternatives(self, group: int, leader: int) -> list[int]:
+        """Return the followers to which balance may move a group. It never takes one out of the leader zone."""
+        is_inside = leader in self._preferred
+        return [node for node in self._followers(group, leader) if node in self._preferred or not is_inside]
 
     def _followers(self, group: int, leader: int) -> list[int]:
         return [node for node in self._replicas[group] if node != leader]

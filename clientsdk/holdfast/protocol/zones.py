@@ -1,0 +1,71 @@
+"""Zones, which tell the controller which nodes may fail together. A zone is ``REGION/ZONE`` or a single word."""
+
+from __future__ import annotations
+
+import re
+from collections import Counter
+from collections.abc import Iterable
+from typing import Final
+
+from .errors import InvalidArgument
+from .layout import Layout
+from .redact import quoted
+
+ZONE_PART_CHARS_MAX: Final = 63
+GROUPS_NAMED_MAX: Final = 8
+_PART: Final = rf"[A-Za-z0-9._-]{{1,{ZONE_PART_CHARS_MAX}}}"
+_ZONE: Final = re.compile(rf"(?:{_PART}(?:/{_PART})?)?")
+
+
+def is_zone(text: str) -> bool:
+    """Return whether the text is a zone, or the empty string that stands for none."""
+    return _ZONE.fullmatch(text) is not None
+
+
+def zone_rule(what: str) -> str:
+    return f"{what} must be NAME or REGION/NAME, each part with 1 to {ZONE_PART_CHARS_MAX} letters, digits, . _ or -"
+
+
+def check_zone(text: str, what: str = "zone") -> None:
+    """Raise :class:`InvalidArgument` unless the text is a zone or empty."""
+    if not is_zone(text):
+        raise InvalidArgument(f"{zone_rule(what)}, got {quoted(text)}")
+
+
+def region_of(zone: str) -> str:
+    """Return the region of a zone. A single word is its own region."""
+    return zone.partition("/")[0]
+
+
+def nodes_in(layout: Layout, place: str) -> set[int]:
+    """Return the nodes in a zone or region. The empty string has none."""
+    return {each.node for each in layout.nodes if place and place in (each.zone, region_of(each.zone))}
+
+
+def zone_warnings(layout: Layout) -> list[str]:
+    """Return a warning for each zone whose failure would stop groups, and for groups that cannot lead where wanted."""
+    zones = {each.node: each.zone for each in layout.nodes}
+    exposed: dict[str, list[int]] = {}
+    if len(set(zones.values())) > 1:
+        for group in layout.groups:
+            for zone, count in Counter(zones[node] for node in group.voters).items():
+                if zone and count > 1 and 2 * count > len(group.voters):
+                    exposed.setdefault(zone, []).append(group.group)
+    warnings = [
+        f"zone {zone} has most voters of {_named(groups)}, so the cluster would not survive its failure: "
+        "run nodes in at least three zones"
+        for zone, groups in sorted(exposed.items())
+    ]
+    preferred = nodes_in(layout, layout.leader_zone)
+    outside = [group.group for group in layout.groups if layout.leader_zone and preferred.isdisjoint(group.voters)]
+    if outside:
+        warnings.append(f"the leader zone {layout.leader_zone} has no voter of {_named(outside)}")
+    return warnings
+
+
+def _named(groups: Iterable[int]) -> str:
+    names = [str(group) for group in groups]
+    if len(names) > GROUPS_NAMED_MAX:
+        names[GROUPS_NAMED_MAX - 1 :] = [f"{len(names) - GROUPS_NAMED_MAX + 1} others"]
+    *first, last = names
+    return f"groups {', '.join(first)} and {last}" if first else f"group {last}"
