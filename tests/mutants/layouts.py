@@ -7,9 +7,10 @@ from msgspec.structs import replace
 from holdfast_shard.machine import layout
 from holdfast_shard.machine.joins import JoinTokens
 from holdfast_shard.machine.layout import Committed, LayoutState
-from holdfast_shard.node import membership
+from holdfast_shard.node import membership, placement
 from holdfast_shard.node.membership import MembershipPlan
 from holdfast_shard.node.placement import _Placement
+from holdfast_shard.node.planning import _Plan
 
 from .mutant import Apply, Mutant, Promise, Selection, patch
 
@@ -17,6 +18,8 @@ _MACHINE = Selection(("tests/shard/machine/test_layout.py",))
 _PLANNER = Selection(("tests/shard/node/test_membership.py",))
 _JOINS = Selection(("tests/shard/machine/test_joins.py",))
 _PLACEMENT = Selection(("tests/shard/node/test_placement.py",))
+_ZONES = Selection(("tests/shard/node/test_zones.py",))
+_PLANNING = Selection(("tests/shard/node/test_planning.py",))
 _CHECK_JOIN, _JOIN = LayoutState.check_join, LayoutState.join
 _ARRANGE, _WITH_WANTED = LayoutState.arrange, layout._with_wanted
 
@@ -47,6 +50,10 @@ def _fills_gaps(self, *arguments):
     return _JOIN(self, *arguments)
 
 
+def _may_always_move(self, group, _source, target):
+    return target not in self.wanted[group.group]
+
+
 def _mutant(name: str, apply: Apply, catcher: Selection = _PLANNER) -> Mutant:
     return Mutant(f"layout: {name}", Promise.KEPT, apply, (catcher,))
 
@@ -65,4 +72,8 @@ MUTANTS = (
     _mutant("a node number is given twice", patch(LayoutState, "join", _fills_gaps), _JOINS),
     _mutant("a removal ends early", patch(layout, "_has_left", lambda node, _: node.state == "leaving"), _JOINS),
     _mutant("new nodes get no replicas", patch(_Placement, "even_out", lambda _: None), _PLACEMENT),
+    _mutant("voters stay in one zone", patch(_Placement, "spread_out", lambda _: None), _ZONES),
+    _mutant("evenness outweighs zones", patch(_Placement, "_may_move", _may_always_move), _ZONES),
+    _mutant("regions are ignored", patch(placement, "region_of", lambda zone: zone), _ZONES),
+    _mutant("balance leaves the leader zone", patch(_Plan, "_alternatives", _Plan._followers), _PLANNING),
 )

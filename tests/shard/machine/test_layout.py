@@ -11,7 +11,7 @@ from holdfast.protocol.layout import GroupLayout
 from holdfast.protocol.levels import COORDINATING
 from holdfast.protocol.messages import GroupRecord
 from holdfast_shard.machine import MetaMachine
-from holdfast_shard.machine.layout import Committed, Wanted
+from holdfast_shard.machine.layout import Committed, Wanted, Zoned
 from tests.shard.machine.meta_driver import OWNER, RULER, Meta, record_with
 
 RECORD = record_with(5, (1, 2, 3, 4, 5), (1, 2, 3), (2, 3, 4))
@@ -58,6 +58,18 @@ def test_more_replicas_than_nodes_are_rejected_with_the_cure():
     assert changed.message == "5 replicas need at least 5 nodes, but the cluster has 4: add 1 more first"
 
 
+def test_leader_zone_must_have_a_node_and_can_be_cleared(meta):
+    assert meta.make(SetCluster(leader_zone="eu")).message.endswith("region eu: start a node there with --zone")
+    meta.arrange(Zoned(1, "eu/a"), Zoned(2, "us"))
+    assert "has nodes (eu/a, us)" in meta.make(SetCluster(5, "a")).message
+    assert meta.code(SetCluster(5, "eu/")) == Code.INVALID
+    for zone in ("eu", "eu/a", "us", ""):
+        before = meta.machine.layout.leader_zone
+        meta.make(SetCluster(leader_zone=zone))
+        assert (meta.machine.layout.replicas, meta.machine.layout.leader_zone) == (3, zone)
+        assert (meta.last.before, meta.last.after) == ({"leader_zone": before}, {"leader_zone": zone})
+
+
 def test_only_the_operator_changes_the_cluster(meta):
     assert meta.code(SetCluster(5), OWNER) == meta.code(SetCluster(5), "revoked") == Code.FORBIDDEN
     assert meta.machine.layout.version == 0
@@ -98,6 +110,8 @@ def test_records_planned_on_an_earlier_layout_have_no_effect(meta):
         Committed(1, (1, 2, 6), 11, 0),
         Wanted(1, (1, 1, 2)),
         Wanted(3, (1,)),
+        Zoned(6, "eu"),
+        Zoned(1, "eu/a/1"),
     ],
 )
 def test_one_invalid_record_voids_all(meta, record):

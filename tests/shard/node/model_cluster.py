@@ -30,6 +30,7 @@ class ModelCluster:
         self.meta = Meta(record_with(nodes, *members))
         self.groups = [Group(VoterList(each, 0, 0), each[0], set(each)) for each in members]
         self.down = set()
+        self.zones = {}
         self.synced = dict.fromkeys(range(1, nodes + 1), self.layout)
         """The layout that each node has stored."""
 
@@ -52,6 +53,7 @@ class ModelCluster:
                 tuple(self._report(number, node) for number, group in enumerate(self.groups) if node in group.copies),
                 {peer: 100.0 for peer in up if peer != node},
                 layout_version=self.synced[node].version if node in self.synced else 0,
+                zone=self.zones.get(node, ""),
             )
             for node in up
         }

@@ -52,6 +52,30 @@ def settle(leaders, members=None):
     raise AssertionError("the leaders never settle")
 
 
+def test_leaders_move_into_the_leader_zone_and_spread_only_there():
+    leaders, history = [1] * 6, History()
+    for _ in range(10):
+        steps = choose_steps(reports_of(leaders), history, preferred={2, 3})
+        assert len(steps.transfers) <= 1
+        for transfer in steps.transfers:
+            assert transfer.reason == "zone"
+            leaders[transfer.group] = transfer.target
+    assert (Counter(leaders), steps) == ({2: 3, 3: 3}, Steps())
+
+
+def test_groups_without_an_eligible_voter_in_the_leader_zone_spread_outside():
+    steps = choose_steps(reports_of([1, 1, 1]), History(slow_s={3: 1.0}), preferred={3})
+    assert [(each.target, each.reason) for each in steps.transfers] == [(2, "balance")]
+    assert "group 0 should move into the leader zone, but node 3 has been slow within the last 60 s" in steps.waiting
+
+
+@pytest.mark.parametrize(("preferred", "targets"), [({1, 3}, [3, 3]), ({1}, [2, 3])])
+def test_groups_of_a_slow_node_stay_in_the_leader_zone_if_they_can(preferred, targets):
+    reports = reports_of([1, 1])
+    reports[1] = replace(reports[1], sync_s=0.2)
+    assert [each.target for each in choose_steps(reports, History(), preferred=preferred).transfers] == targets
+
+
 def test_group_whose_voters_are_changing_does_not_move_for_balance():
     steps = choose_steps(reports_of([1, 1, 1]), History(), changing={0, 2})
     assert [each.group for each in steps.transfers] == [1]
