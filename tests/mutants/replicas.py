@@ -6,11 +6,19 @@ from holdfast_shard.node import keeper
 from holdfast_shard.node.engine_loop import EngineLoop
 from holdfast_shard.node.joins import JoinServer
 from holdfast_shard.node.process import Node
+from holdfast_shard.raft.compaction import SnapshotTransfer
 
 from .mutant import Apply, Mutant, Promise, Selection, patch
 
+_COMPLETE = SnapshotTransfer._complete
+
 _KEEPER = Selection(("tests/shard/node/test_keeper.py",))
 _SIMULATED = Selection(("tests/simulation/test_changes.py",))
+
+
+def _forgets_that_it_loads(self: SnapshotTransfer, *arguments: object) -> None:
+    _COMPLETE(self, *arguments)
+    self._replica.is_loading = False
 
 
 def _mutant(name: str, apply: Apply, *first: Selection) -> Mutant:
@@ -24,6 +32,12 @@ def _of_joining(name: str, apply: Apply, test: str) -> Mutant:
 
 
 MUTANTS = (
+    Mutant(
+        "replicas: the log changes while a snapshot is loaded",
+        Promise.ALIKE,
+        patch(SnapshotTransfer, "_complete", _forgets_that_it_loads),
+        (Selection(("tests/shard/raft/test_loading.py",)),),
+    ),
     _of_joining(
         "a node returns without its votes",
         patch(JoinServer, "_check_unused", lambda *_: None),

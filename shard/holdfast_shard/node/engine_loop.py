@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import heapq
+from collections import deque
 from collections.abc import Callable
 from math import inf
 from typing import Final
@@ -33,7 +34,7 @@ All replicas of a group start their snapshots at the same log entry and must kee
 about twenty seconds, during which the log keeps growing.
 """
 LOAD_PAUSE_S: Final = 0.002
-"""The pause between two steps of loading a first snapshot. It is short, because the leader keeps its log meanwhile."""
+"""The pause between two steps of loading a snapshot. It is short, because the leader keeps its log meanwhile."""
 TURNS_MAX: Final = 8
 """The maximum number of consecutive engine and journal rounds before the loop returns to the sockets."""
 TURN_S: Final = 0.01
@@ -122,6 +123,8 @@ class EngineLoop:
         """A heap of (time, group) pairs, at which the services that are not active must be visited."""
         self._alarm_of: dict[int, float] = {}
         """The time of each group's valid alarm. It is never after the service's turn is due, but often before."""
+        self._loads: deque[LoadJob] = deque()
+        """The snapshots to load. Only the first is loading, because its group has two states in memory meanwhile."""
         self.has_usage_news = False
         """Whether a group that this node leads has quota usage to report urgently. The node resets this."""
         self.is_fresh = fresh
@@ -302,7 +305,7 @@ class EngineLoop:
                 break
         if host.jobs:
             for job in host.take_snapshot_jobs():
-                self._run_job(job)
+                self._start_job(job)
         changed = host.take_changed()
         if self._has_meta_advanced() or changed or self.has_usage_news or self.is_fresh or self._has_output():
             self._on_progress(changed)
@@ -402,6 +405,13 @@ class EngineLoop:
         self._run_alarms(now)
         self._arm(now)
 
+    def _start_job(self, job: SnapshotJob | LoadJob) -> None:
+        if isinstance(job, LoadJob):
+            self._loads.append(job)
+            if len(self._loads) > 1:
+                return
+        self._run_job(job)
+
     def _run_job(self, job: SnapshotJob | LoadJob) -> None:
         if self._stopped:
             return
@@ -412,6 +422,11 @@ class EngineLoop:
             return
         if not done:
             self._loop.call_later(LOAD_PAUSE_S if isinstance(job, LoadJob) else SNAPSHOT_PAUSE_S, self._run_job, job)
+        elif isinstance(job, LoadJob):
+            self._loads.popleft()
+            self.wake()
+            if self._loads:
+                self._loop.call_soon(self._run_job, self._loads[0])
 
     def stop(self) -> None:
         self._stopped = True

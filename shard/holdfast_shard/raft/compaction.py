@@ -10,7 +10,6 @@ from __future__ import annotations
 import zlib
 from collections.abc import Callable, Iterator
 from functools import partial
-from math import inf
 from typing import TYPE_CHECKING, Final
 
 from .elections import Elections
@@ -167,7 +166,10 @@ class Compaction:
         return False
 
     def begin(self) -> SnapshotJob | None:
-        """Start a snapshot at the applied index. Return None if nothing was applied since the last snapshot."""
+        """Start a snapshot at the applied index. Return None if nothing was applied since the last snapshot, or if the
+        state is about to be replaced."""
+        if self._replica.is_loading:
+            return None
         index = self._replica.log.applied_index
         term = self._replica.log.term_at(index)
         if term is None or (self.snapshot is not None and index <= self.snapshot.index) or index <= 1:
@@ -221,7 +223,7 @@ class Compaction:
         return self.store.receive(index, term, size, crc)
 
     def load(self, snapshot: Snapshot, on_end: Callable[[Snapshot, bool], None]) -> LoadJob:
-        """Return a job that loads a snapshot from the leader. No entry may be applied until the job is done."""
+        """Return a job that loads a snapshot from the leader. Only its last step changes the state."""
         # A running export would read the state that is about to be replaced.
         self._abandon_job()
         return LoadJob(snapshot, self._machine.load(snapshot.chunks()), self._stopwatch, on_end)
@@ -285,7 +287,7 @@ class SnapshotTransfer:
         self._outgoing: dict[int, _Outgoing] = {}
         self._incoming: _Incoming | None = None
         self._loading: LoadJob | None = None
-        """The job that is loading the first snapshot of this replica."""
+        """The job that is loading a snapshot into this replica."""
         self.refused = 0
         """The number of received snapshots that were damaged or could not be loaded."""
         self.installed = 0
@@ -414,7 +416,7 @@ class SnapshotTransfer:
         replica = self._replica
         if not self._elections.follow(peer, message.term, now):
             return
-        if not replica.has_state and not (self._loading is None and self.is_admitted(message) and self.has_turn(now)):
+        if replica.is_loading or not (replica.has_state or (self.is_admitted(message) and self.has_turn(now))):
             self.ask(peer, now)
             return
         if self.not_newer(message):
@@ -478,20 +480,16 @@ class SnapshotTransfer:
             self._incoming = None
 
     def _complete(self, peer: int, message: SnapshotChunk, incoming: _Incoming) -> None:
-        """Load a snapshot that has arrived. A replica that has state does that at once, because it applies entries."""
+        """Verify a snapshot that has arrived, and begin to load it."""
         self._incoming = None
         snapshot = self.verified(incoming)
         if snapshot is None:
             self._refuse(peer, message.index)
             return
         replica = self._replica
-        job = self._compaction.load(snapshot, partial(self._loaded, peer))
-        if replica.has_state:
-            while not job.step(inf):
-                pass
-        else:
-            self._loading = job
-            replica.host.begin_loading(job)
+        self._loading = self._compaction.load(snapshot, partial(self._loaded, peer))
+        replica.is_loading = True
+        replica.host.begin_loading(self._loading)
 
     def verified(self, incoming: _Incoming) -> Snapshot | None:
         """Verify and store the received snapshot. Return None if it is damaged."""
@@ -507,7 +505,7 @@ class SnapshotTransfer:
 
     def _loaded(self, peer: int, snapshot: Snapshot, is_loaded: bool) -> None:
         replica, index = self._replica, snapshot.index
-        self._loading = None
+        self._loading, replica.is_loading = None, False
         replica.host.wake(replica.group)
         if not is_loaded:
             snapshot.discard()

@@ -133,7 +133,7 @@ class Elections:
 
     def may_campaign(self) -> bool:
         """Return whether this replica may be a candidate. A candidate counts its own vote, so it must be a voter."""
-        return self._replica.may_vote and self._replica.is_voter
+        return self._replica.may_vote and self._replica.is_voter and not self._replica.is_loading
 
     def _lead(self, now: float) -> None:
         """Schedule a quorum check. On its next tick, PySyncObj steps down if no majority has responded recently."""

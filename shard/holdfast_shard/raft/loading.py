@@ -1,4 +1,4 @@
-"""Loads the first snapshot of a new replica in small steps.
+"""Loads a snapshot from the leader in small steps.
 
 Loading a million rows takes seconds. In one piece, it would stall the other groups on the node for that long.
 """

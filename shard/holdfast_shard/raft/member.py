@@ -63,6 +63,9 @@ class Member:
     def __init__(self, group: int, me: int, host: ReplicaHost, has_state: bool, fresh: bool) -> None:
         self.group: Final = group
         self.me: Final = me
+        self.is_loading = False
+        """Whether this replica is loading a snapshot from the leader. Its log must not change until that has ended, so
+        it accepts no entries and does not campaign. It still votes, by the log that it has acknowledged."""
         self.has_state = has_state
         """Whether this replica has a log. A new replica has none until it has received a snapshot."""
         self.voters: tuple[int, ...] = ()

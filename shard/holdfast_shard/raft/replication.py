@@ -434,7 +434,7 @@ class Follower:
                 return
         if not self._elections.follow(peer, message.term, now):
             return
-        if not replica.has_state:
+        if replica.is_loading or not replica.has_state:
             self._snapshot_transfer.ask(peer, now)
             return
         start = self._skip_committed(message)
@@ -524,14 +524,14 @@ class Follower:
     def on_beat(self, peer: int, term: int, commit: int, sent: int, now: float) -> int | None:
         """Handle a heartbeat and return the durable match index.
 
-        Return None if `peer` is not accepted as the leader, or if a Reject or a NeedSnapshot is sent instead.
+        Return None if `peer` is not accepted as the leader, or if another response is sent instead.
         """
         replica = self._replica
         if not self._elections.follow(peer, term, now):
             return None
         self.leader_term = term
         self.leader_commit = commit
-        if not replica.has_state:
+        if replica.is_loading or not replica.has_state:
             self._snapshot_transfer.ask(peer, now)
             return None
         matched = replica.durability.matched(term)

@@ -13,7 +13,9 @@ from collections.abc import Callable, Iterable, Iterator
 import msgspec
 
 from holdfast_shard.raft import Applied, MultiRaftHost, NotLeader, Proposal, Replica, ReplicaConfig, Role
+from holdfast_shard.raft.compaction import SnapshotJob
 from holdfast_shard.raft.journal import SEGMENT_BYTES, Journal
+from holdfast_shard.raft.loading import LoadJob
 from holdfast_shard.raft.snapshots import SnapshotStore
 from tests.simulation.disk import SimDisk
 
@@ -75,6 +77,8 @@ class Node:
         """The groups of which the node should have a replica. Like a node's synced record, it survives a crash."""
         self.machines: dict[int, Recorder] = {}
         self.applied: list[tuple[int, Applied]] = []
+        self.jobs: list[tuple[float, SnapshotJob | LoadJob]] = []
+        """The jobs that are not done, each with the time at which it may run."""
         self.host: MultiRaftHost
         self.journal: Journal
 
@@ -122,6 +126,8 @@ class Cluster:
         self.leaders: dict[tuple[int, int], int] = {}
         self.turns = 0
         self.snapshot_jobs = True
+        self.load_s = 0.0
+        """The least time that a node takes to load a snapshot from the leader."""
         if start:
             for number in self.nodes:
                 self.start(number)
@@ -152,6 +158,7 @@ class Cluster:
                 self.remove_replica(number, group)
         node.alive = True
         node.syncing_until = None
+        node.jobs = []
         for other in self.nodes.values():
             if other.alive and other is not node:
                 self.connect(number, other.number)
@@ -278,13 +285,19 @@ class Cluster:
         self._sync(node)
         node.host.step(self.now)
         if self.snapshot_jobs:
-            for job in node.host.take_snapshot_jobs():
-                while not job.step(0.001):
-                    pass
+            self._run_jobs(node)
         self._collect(node)
         for peer, bundles in node.host.take_messages().items():
             for bundle in bundles:
                 self.send(node.number, peer, bundle)
+
+    def _run_jobs(self, node: Node) -> None:
+        for job in node.host.take_snapshot_jobs():
+            node.jobs.append((self.now + (self.load_s if isinstance(job, LoadJob) else 0.0), job))
+        for at, job in node.jobs:
+            while at <= self.now and not job.step(0.001):
+                pass
+        node.jobs = [(at, job) for at, job in node.jobs if not job.done]
 
     def _sync(self, node: Node) -> None:
         if node.syncing_until is not None and node.syncing_until <= self.now:

@@ -28,6 +28,7 @@ class Schedule:
     def __init__(self, seed: int, *, size: int = 3, groups: dict[int, list[int]] | None = None, spare: int = 0) -> None:
         self.rng = random.Random(seed)
         self.cluster = self.cluster_type(size, groups=groups, spare=spare, seed=seed, config=SMALL)
+        self.cluster.load_s = seed % 4 * 0.3
         self.pending: list[tuple[int, int, int, int, bytes]] = []
         """The unacknowledged proposals, as (node, group, index, term, payload)."""
         self.acknowledged: list[tuple[int, int, int, bytes]] = []
