@@ -559,21 +559,23 @@ class Admin(AdminTransport):
         """
         return await self._request_newer(ShowCluster(), ClusterInfo)
 
-    async def set_cluster(self, *, replicas: int | None = None) -> ClusterInfo:
+    async def set_cluster(self, *, replicas: int | None = None, leader_zone: str | None = None) -> ClusterInfo:
         """Change the wanted shape of the cluster. This requires the operator's key.
 
-        The cluster carries out the change while it serves. Use :meth:`wait_until_settled` to wait for the end.
+        Settings that are not passed keep their values. The cluster carries out the change while it serves. Use
+        :meth:`wait_until_settled` to wait for the end.
 
         Args:
             replicas: The number of replicas of each lock group: 1, 3 or 5.
+            leader_zone: The region or zone in which leaders are kept. An empty string lets them be anywhere.
 
         Returns:
             The cluster right after the change was recorded.
 
         Raises:
-            Conflict: If the cluster has too few nodes, or has not been upgraded to level 5.
+            Conflict: If the cluster has too few nodes or none in the leader zone, or has not been upgraded to level 5.
         """
-        return await self._request_newer(SetCluster(replicas), ClusterInfo)
+        return await self._request_newer(SetCluster(replicas, leader_zone), ClusterInfo)
 
     async def remove_node(self, node: int, *, cancel: bool = False) -> ClusterInfo:
         """Move all replicas off a node, and remove it from the cluster for good. This requires the operator's key.

@@ -15,6 +15,7 @@ from holdfast.protocol.messages import Msg
 from holdfast.protocol.relay import RouterRecord, RouterState
 from holdfast.protocol.status import ClusterStatus as Report
 from holdfast.protocol.tenants import OPERATOR
+from holdfast.protocol.zones import zone_warnings
 from holdfast.servers.health import find_troubles, find_warnings
 
 from .dispatch.nodes import NodeConnections
@@ -146,12 +147,14 @@ class ClusterStatus:
             status if status is not None else {"node": node, "address": address, "up": False, "groups": []}
             for (node, address), status in zip(addresses.items(), found, strict=True)
         ]
+        layout = self._node_connections.layout
         whole = self._whole = {
             "whole": True,
             "router": routers[0],
             "routers": routers,
             "unlisted_routers": self._peers.unlisted(self._routers()),
             "nodes": nodes,
+            "zone_warnings": zone_warnings(layout) if layout is not None else [],
         }
         self._bodies = encode(whole), encode(for_tenants(whole))
         self._at = self._loop.time()

@@ -137,6 +137,7 @@ def test_refused_change_exits_with_1(router, capfd):
         (["--yes"], "nothing to change"),
         (["--replicas", "2", "--yes"], "must be 1, 3 or 5, got 2"),
         (["--replicas", "3", "--yes", "--timeout", "soon"], "not a duration"),
+        (["--leader-zone", "eu/a/1", "--yes"], "--leader-zone must be NAME or REGION/NAME"),
         (["--replicas", "3"], "confirm with --yes"),
     ],
 )
@@ -187,3 +188,11 @@ def test_node_token_revokes_and_rejects_bad_options(router):
     router.responses = [Done("ab12")]
     assert run_program(["node", "token", "--revoke", "ab12"]) == 0
     assert router.requests == [RevokeJoinToken("ab12")]
+
+
+@pytest.mark.parametrize(("zone", "question"), [("eu/a", "will move to eu/a"), ("", "will spread over all zones")])
+def test_leader_zone_is_set_or_cleared(router, monkeypatch, capfd, zone, question):
+    type_in_terminal(monkeypatch, "y\n")
+    assert run_program(["cluster", "set", "--leader-zone", zone]) == 0
+    assert question in capfd.readouterr().err
+    assert SetCluster(leader_zone=zone) in router.requests

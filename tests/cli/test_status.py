@@ -168,3 +168,8 @@ def test_new_or_removed_replica_is_shown_as_a_non_voter_and_is_no_trouble(own_vo
     assert told_of(given, monkeypatch, capfd) == (0, "")
     run_program(["status"])
     assert "non-voter" in capfd.readouterr().out.splitlines()[-1]
+
+
+def test_zone_with_a_majority_is_a_warning(monkeypatch, capfd):
+    given = replace(cluster(9), zone_warnings=["zone a has most voters of group 1"])
+    assert told_of(given, monkeypatch, capfd) == (0, "holdfast: warning: zone a has most voters of group 1\n")

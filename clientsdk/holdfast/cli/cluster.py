@@ -6,10 +6,13 @@ from collections.abc import Awaitable, Callable, Iterable, Iterator
 from typing import Annotated, Final
 
 import typer
+from msgspec.structs import asdict
 
 from holdfast.admin import Admin
-from holdfast.protocol.cluster import ClusterInfo, GroupInfo, NodeInfo, Waiting
+from holdfast.protocol.cluster import ClusterInfo, GroupInfo, NodeInfo, SetCluster, Waiting
 from holdfast.protocol.layout import REPLICA_COUNTS
+from holdfast.protocol.typed import cleaned
+from holdfast.protocol.zones import check_zone
 
 from .admin import ask
 from .confirmation import Yes, confirm, require_terminal
@@ -24,7 +27,7 @@ GOES_ON: Final = "the cluster continues by itself: follow it with 'holdfast clus
 Timeout = Annotated[str, typer.Option(metavar="DURATION", help="How long to wait for the cluster to settle.")]
 NoWait = Annotated[bool, typer.Option("--no-wait", help="Return once the change is recorded.")]
 
-cluster = typer.Typer(no_args_is_help=True, help="Show or change the replicas of a running cluster.")
+cluster = typer.Typer(no_args_is_help=True, help="Show or change the shape of a running cluster.")
 
 
 @cluster.command()
@@ -66,6 +69,9 @@ def set_(
     replicas: Annotated[
         int | None, typer.Option(metavar="1|3|5", help="Number of replicas of each lock group.")
     ] = None,
+    leader_zone: Annotated[
+        str | None, typer.Option(metavar="ZONE", help="Region or zone in which to keep leaders; '' for any.")
+    ] = None,
     yes: Yes = False,
     no_wait: NoWait = False,
     timeout: Timeout = TIMEOUT,
@@ -76,18 +82,32 @@ def set_(
     This requires the operator key. The change continues if this command is interrupted. The exit code is 1 if the
     change is refused, and 75 if the cluster has not settled in time.
     """
-    if replicas is None:
-        raise typer.BadParameter("nothing to change: pass --replicas")
-    if replicas not in REPLICA_COUNTS:
-        raise typer.BadParameter(f"must be 1, 3 or 5, got {replicas}", param_hint="--replicas")
+    wanted = SetCluster(replicas, leader_zone and cleaned(leader_zone))
+    _check(wanted)
     change(
-        lambda admin: admin.set_cluster(replicas=replicas),
-        None if yes else lambda state: _replica_consequences(state, replicas),
+        lambda admin: admin.set_cluster(**asdict(wanted)),
+        None if yes else lambda state: "\n".join(_consequences(state, wanted)),
         no_wait=no_wait,
         timeout=timeout,
         as_json=as_json,
     )
     return Exit.OK
+
+
+def _check(wanted: SetCluster) -> None:
+    if wanted == SetCluster():
+        raise typer.BadParameter("nothing to change: pass --replicas or --leader-zone")
+    if wanted.replicas not in (None, *REPLICA_COUNTS):
+        raise typer.BadParameter(f"must be 1, 3 or 5, got {wanted.replicas}", param_hint="--replicas")
+    check_zone(wanted.leader_zone or "", "--leader-zone")
+
+
+def _consequences(state: ClusterInfo, wanted: SetCluster) -> Iterator[str]:
+    if wanted.replicas is not None:
+        yield _replica_consequences(state, wanted.replicas)
+    if wanted.leader_zone is not None:
+        place = f"move to {wanted.leader_zone}" if wanted.leader_zone else "spread over all zones"
+        yield f"The leaders of cluster {state.cluster} will {place}."
 
 
 def _replica_consequences(state: ClusterInfo, replicas: int) -> str:

@@ -47,8 +47,8 @@ def status(
     only the leaders and which nodes are up; the rest requires HOLDFAST_OPERATOR_KEY.
 
     The exit code is 1 if a node or router does not respond, a group has no ready leader, or a replica lags or has
-    diverged. A slow disk or event loop, a wrong clock and a certificate that expires soon are warnings, and the exit
-    code stays 0.
+    diverged. A slow disk or event loop, a wrong clock, a certificate that expires soon and a zone with the majority of
+    a group are warnings, and the exit code stays 0.
     """
     found = credentials.find(rules=True)
     address, key = credentials.address_of(found), found.operator_key or found.api_key

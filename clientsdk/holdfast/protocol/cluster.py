@@ -28,6 +28,7 @@ class SetCluster(Struct, frozen=True, tag="cluster.set", forbid_unknown_fields=T
     """
 
     replicas: Annotated[int, Meta(description="The number of replicas of each lock group: 1, 3 or 5.")] | None = None
+    leader_zone: Annotated[str, Meta(description="The region or zone for leaders; empty for any.")] | None = None
 
 
 class CreateJoinToken(Struct, frozen=True, tag="node.token", forbid_unknown_fields=True):

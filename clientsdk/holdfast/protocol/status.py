@@ -141,6 +141,8 @@ class ClusterStatus(msgspec.Struct):
     """All routers, beginning with the one that responded. The list is empty in a tenant's view."""
     unlisted_routers: int = 0
     """The number of routers that are missing from ``routers``, because the nodes run a release that lists none."""
+    zone_warnings: list[str] = []
+    """The ways in which the replicas are badly spread over zones. The list is empty in a tenant's view."""
 
     def leaders(self) -> dict[int, int]:
         """Return the ready leader's node number for each group. If two nodes claim to lead, the higher term wins."""

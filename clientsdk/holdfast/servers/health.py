@@ -25,7 +25,7 @@ ROUTER: Final = 0
 class Finding(msgspec.Struct, frozen=True):
     kind: Literal[
         "down", "leaderless", "differs", "lost", "stuck", "lags", "link", "disk", "clock", "loop", "certificate",
-        "router", "partial", "slow", "closed",
+        "router", "partial", "slow", "closed", "zone",
     ]  # fmt: skip
     text: str
     nodes: tuple[int, ...] = ()
@@ -91,6 +91,7 @@ def find_warnings(cluster: ClusterStatus) -> Iterator[Finding]:
         if left_s := math.ceil(replicas[group, leader].closed_ms / 1000):
             text = f"group {group} was restored, and grants nothing for another {left_s} s while old leases expire"
             yield Finding("closed", text, group=group)
+    yield from (Finding("zone", text) for text in cluster.zone_warnings)
     yield from _server_warnings("the router", (ROUTER,), cluster.router)
     if cluster.unlisted_routers:
         text = f"the nodes run an earlier release, so other routers are not shown ({cluster.unlisted_routers} running)"

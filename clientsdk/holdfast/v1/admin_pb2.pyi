@@ -826,12 +826,14 @@ class GetClusterResponse(_message.Message):
     def __init__(self, cluster: _Optional[_Union[Cluster, _Mapping]] = ...) -> None: ...
 
 class UpdateClusterRequest(_message.Message):
-    __slots__ = ("request_id", "replicas")
+    __slots__ = ("request_id", "replicas", "leader_zone")
     REQUEST_ID_FIELD_NUMBER: _ClassVar[int]
     REPLICAS_FIELD_NUMBER: _ClassVar[int]
+    LEADER_ZONE_FIELD_NUMBER: _ClassVar[int]
     request_id: str
     replicas: int
-    def __init__(self, request_id: _Optional[str] = ..., replicas: _Optional[int] = ...) -> None: ...
+    leader_zone: str
+    def __init__(self, request_id: _Optional[str] = ..., replicas: _Optional[int] = ..., leader_zone: _Optional[str] = ...) -> None: ...
 
 class UpdateClusterResponse(_message.Message):
     __slots__ = ("cluster",)

@@ -6,6 +6,8 @@ import time
 from collections.abc import Awaitable, Callable
 from functools import partial
 
+from msgspec.structs import asdict
+
 from holdfast.protocol import changes
 from holdfast.protocol.administration import AdminResult, Done
 from holdfast.protocol.changes import Action, Changed
@@ -18,6 +20,7 @@ from holdfast.protocol.limits import JOIN_TTL_MS_MAX, JOIN_TTL_MS_MIN
 from holdfast.protocol.messages import GroupRole
 from holdfast.protocol.permissions import check_permission
 from holdfast.protocol.tenants import KeyRole, Principal
+from holdfast.protocol.zones import check_zone
 
 from ..dispatch.groups import META_GROUP
 from ..meta.client import MetadataClient
@@ -71,8 +74,9 @@ class ClusterAdmin:
 
 
 def _setting(request: SetCluster) -> changes.SetCluster:
-    if request.replicas is None:
-        raise InvalidArgument("the request changes nothing: give the number of replicas")
-    if request.replicas not in REPLICA_COUNTS:
+    if request == SetCluster():
+        raise InvalidArgument(f"the request changes nothing: give one of {', '.join(request.__struct_fields__)}")
+    if request.replicas not in (None, *REPLICA_COUNTS):
         raise InvalidArgument(f"replicas must be 1, 3 or 5, got {request.replicas}")
-    return changes.SetCluster(request.replicas)
+    check_zone(request.leader_zone or "", "leader_zone")
+    return changes.SetCluster(**asdict(request))

@@ -165,7 +165,9 @@ class AdminService:
         return pb.GetClusterResponse(cluster=msgspec.to_builtins(await self._ask(caller, ShowCluster())))
 
     async def update_cluster(self, caller: Caller, message: pb.UpdateClusterRequest) -> pb.UpdateClusterResponse:
-        request = SetCluster(message.replicas if message.HasField("replicas") else None)
+        request = SetCluster(
+            **{name: getattr(message, name) for name in SetCluster.__struct_fields__ if message.HasField(name)}
+        )
         changed = await self._change(caller, message.request_id, request)
         return pb.UpdateClusterResponse(cluster=msgspec.to_builtins(changed))
 

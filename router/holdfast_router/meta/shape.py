@@ -19,6 +19,7 @@ from holdfast.protocol.layout import ControllerView, GroupLayout, Layout, genesi
 from holdfast.protocol.levels import HARDENED, OLDEST
 from holdfast.protocol.messages import MetaRecord
 from holdfast.protocol.status import ClusterStatus
+from holdfast.protocol.zones import zone_warnings
 
 from ..dispatch.groups import META_GROUP, Groups
 from ..dispatch.nodes import NodeConnections
@@ -100,7 +101,8 @@ def view_without_controller(report: ClusterStatus, layout: Layout, record_versio
     )
     up = tuple(node.node for node in report.nodes if node.up)
     slow = tuple(node.node for node in report.nodes if node.slow)
-    return ControllerView(layout, record_version, level, up, slow, leaders, waiting, level < HARDENED and not waiting)
+    settled, warnings = level < HARDENED and not waiting, tuple(zone_warnings(layout))
+    return ControllerView(layout, record_version, level, up, slow, leaders, waiting, settled, warnings)
 
 
 def _without_leader(group: GroupLayout) -> str:
@@ -118,7 +120,7 @@ def describe(view: ControllerView, record: MetaRecord, addresses: Mapping[int, s
         NodeInfo(
             node=each.node,
             address=addresses.get(each.node, ""),
-            zone="",
+            zone=each.zone,
             state=each.state,
             up=each.node in view.up,
             slow=each.node in view.slow,
@@ -142,7 +144,7 @@ def describe(view: ControllerView, record: MetaRecord, addresses: Mapping[int, s
         cluster=record.cluster,
         level=view.level,
         settled=view.settled,
-        wanted=WantedInfo(len(groups) - 1, layout.replicas, ""),
+        wanted=WantedInfo(len(groups) - 1, layout.replicas, layout.leader_zone),
         nodes=nodes,
         groups=groups,
         waiting=list(view.waiting),

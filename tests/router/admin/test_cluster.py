@@ -39,6 +39,8 @@ async def test_operator_sees_the_shape_and_a_tenant_does_not(node, router):
         (SetCluster(), InvalidArgument, "changes nothing"),
         (SetCluster(2), InvalidArgument, "1, 3 or 5, got 2"),
         (SetCluster(3), Conflict, "node"),
+        (SetCluster(leader_zone="a b"), InvalidArgument, "leader_zone must be"),
+        (SetCluster(leader_zone="eu"), Conflict, "eu"),
         (RemoveNode(1), Conflict, "node"),
         (RemoveNode(9), NotFound, "9"),
         (CreateJoinToken(JOIN_TTL_MS_MIN - 1), InvalidArgument, "ttl_ms must be between"),
@@ -120,3 +122,11 @@ def test_expired_join_tokens_are_not_listed():
     tokens = (JoinTokenInfo("old", 5), JoinTokenInfo("new", 6), JoinTokenInfo("lasting", None))
     view = ControllerView(LAYOUT, 7, 5, (1,), (), {}, (), True, join_tokens=tokens)
     assert [each.id for each in shape.describe(view, meta_of(), {}, 5).join_tokens] == ["new", "lasting"]
+
+
+async def test_zones_and_their_warnings_are_shown_without_a_controller():
+    nodes = Nodes(5, leads=False)
+    nodes.layout = replace(LAYOUT, nodes=(NodeLayout(1, "one", zone="us/a"),), leader_zone="eu")
+    shown = await nodes.shape().show()
+    assert (shown.nodes[0].zone, shown.wanted.leader_zone) == ("us/a", "eu")
+    assert shown.warnings == ["the leader zone eu has no voter of groups 0 and 1"]

@@ -92,6 +92,7 @@ async def test_shape_of_the_cluster_is_shown_and_changed(operator: Api) -> None:
     assert sum(group.slots for group in shown.groups) == 4096
     changed = await operator.admin("UpdateCluster", pb.UpdateClusterRequest(replicas=shown.wanted.replicas))
     assert changed.cluster.wanted == shown.wanted
+    await operator.admin("UpdateCluster", pb.UpdateClusterRequest(leader_zone=""))
     empty = await refused(operator.admin("UpdateCluster", pb.UpdateClusterRequest()))
     assert empty.status == grpc.StatusCode.INVALID_ARGUMENT
 
