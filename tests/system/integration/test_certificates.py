@@ -25,6 +25,7 @@ from holdfast.protocol.limits import PROTOCOL_VERSION
 from holdfast.protocol.messages import Hello, Msg, Refusal, Role, decode_refusal
 from holdfast.protocol.stream import Splitter, pack
 from holdfast.protocol.tls import Certificates, TlsFiles, node_name
+from holdfast_shard.formation import new_formation, write_formation
 from holdfast_shard.node.joining import JoinRefused, JoinSettings, join
 from tests.simulation.disk import SimDisk
 from tests.support.polling import wait_until
@@ -261,7 +262,7 @@ def test_non_loopback_listener_without_tls_requires_plaintext_option(tmp_path: P
 def test_router_refuses_to_send_secret_to_remote_nodes_in_plaintext(tmp_path: Path) -> None:
     # This is not a loopback address, but a connection to it would stay on this machine if the check failed.
     address = f"0.0.0.0:{free_ports(1)[0]}"
-    assert command("node", "form", "--nodes", address, "--replicas", "1", "--out", str(tmp_path)).returncode == 0
+    write_formation(new_formation([address], 1, 1, 0).formation, tmp_path / "formation.json")
     router = command("router", "--formation", str(tmp_path / "formation.json"), "--listen", "127.0.0.1:0")
     assert (router.returncode, address in router.stderr) == (2, True), router.stderr
 
