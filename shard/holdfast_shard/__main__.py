@@ -196,7 +196,15 @@ async def _serve(options: argparse.Namespace, telemetry: contextlib.AsyncExitSta
     listen = options.listen or (options.advertise if hints else None)
     disk = await _joined_directory(options, hints, listen, tls) if hints else open_directory(options.data)
     surroundings = NodeEnvironment(disk, replay_as_python=options.replay_as_python)
-    node = Node(surroundings, listen, options.advertise, tls=tls, keep_leaders=options.keep_leaders, hints=hints)
+    node = Node(
+        surroundings,
+        listen,
+        options.advertise,
+        tls=tls,
+        keep_leaders=options.keep_leaders,
+        hints=hints,
+        zone=options.zone,
+    )
     where = node.listening
     try:
         await node.run()
@@ -244,7 +252,7 @@ async def _joined_directory(
     assert task is not None
     # The first process of a container ignores a signal for which it has no handler.
     asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, task.cancel)
-    await join(disk, JoinSettings(addresses, token, address), tls)
+    await join(disk, JoinSettings(addresses, token, address, options.zone), tls)
     return disk
 
 

@@ -27,6 +27,7 @@ from holdfast.protocol.durations import typed_seconds
 from holdfast.protocol.limits import META_SILENCE_S, TRACES_PER_SECOND
 from holdfast.protocol.redact import REDACTED, has_key, quoted, without_secrets
 from holdfast.protocol.typed import cleaned, file_text, typed_flag, typed_integer, typed_path
+from holdfast.protocol.zones import check_zone
 
 NODE, ROUTER, AGENT = SERVERS = ("node", "router", "agent")
 LOG_LEVELS: Final = ("debug", "info", "warning", "error")
@@ -72,6 +73,11 @@ def _optional_address(text: str) -> str:
 
 def _address_list(text: str) -> str:
     return ",".join(typed_addresses(text))
+
+
+def _zone(text: str) -> str:
+    check_zone(text, "the zone")
+    return text
 
 
 def _socket_path(text: str) -> Path:
@@ -240,6 +246,10 @@ SETTINGS: Final = (
         secret=True,
     ),
     _file("join-token-file", (NODE,), "file with the token from 'holdfast node token'; it may appear later"),
+    Setting(
+        "zone", (NODE,), "zone of this node, such as eu/a; a group's replicas are spread over zones", "ZONE",
+        read=_zone, default="", may_be_empty=True,
+    ),
     Setting(
         "ready", (NODE,), "address that accepts connections only while this node has caught up", "HOST:PORT",
         read=listening_address,

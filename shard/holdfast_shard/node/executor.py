@@ -63,11 +63,19 @@ class StepExecutor:
     """Serves the controller, which may run on this node or on another."""
 
     def __init__(
-        self, node: int, engine: EngineLoop, keeper: ReplicaKeeper, now: Callable[[], float], *, keeps_leaders: bool
+        self,
+        node: int,
+        engine: EngineLoop,
+        keeper: ReplicaKeeper,
+        now: Callable[[], float],
+        *,
+        keeps_leaders: bool,
+        zone: str = "",
     ) -> None:
         self._node = node
         self._engine = engine
         self._keeper = keeper
+        self._zone = zone
         self._now = now
         self.keeps_leaders = keeps_leaders
         self._syncs = RecentMedian(engine.recent_syncs)
@@ -105,6 +113,7 @@ class StepExecutor:
             self._lateness.read(engine.timer_calls, now),
             self.keeps_leaders,
             self._keeper.version,
+            zone=self._zone,
         )
 
     def history(self) -> History:

@@ -20,6 +20,7 @@ class JoinRequest(msgspec.Struct, frozen=True):
     address: str
     levels: tuple[int, int]
     """The oldest and newest level that the newcomer supports."""
+    zone: str = ""
     via: int = 0
     """The node that has forwarded the request, or 0. A request is forwarded only once."""
 

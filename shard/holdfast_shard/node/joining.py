@@ -56,6 +56,7 @@ class JoinSettings:
     """A function that returns the join token, or None while there is none."""
     address: str
     """The address at which other servers will reach the newcomer."""
+    zone: str = ""
 
 
 async def join(
@@ -72,7 +73,8 @@ async def join(
     if token is None:
         return
     identity = _identity(disk, draw)
-    joined = await _ask(JoinRequest(token.text, identity, settings.address, KNOWN), token, settings.addresses, tls)
+    request = JoinRequest(token.text, identity, settings.address, KNOWN, settings.zone)
+    joined = await _ask(request, token, settings.addresses, tls)
     write_members(disk, joined.formation.cluster, joined.addresses)
     fill_directory(disk, joined.formation, joined.node, joined=NodeRecord(joined.node, settings.address, identity))
     log.info("joined the cluster", extra={"cluster": token.cluster, "node": joined.node})

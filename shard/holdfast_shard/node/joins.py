@@ -136,7 +136,9 @@ class JoinServer:
         if token.cluster != cluster:
             raise WrongCluster(f"this node belongs to cluster {cluster}, but the token is for cluster {token.cluster}")
         now_ms = int(self._clocks.unix_s() * 1000)
-        return Join(token.id, token.digest, now_ms, request.identity, request.address, down=tuple(self._down()))
+        return Join(
+            token.id, token.digest, now_ms, request.identity, request.address, request.zone, tuple(self._down())
+        )
 
     async def _admit(self, meta: MetaMachine, join: Join) -> bytes:
         meta.check_join(join)

@@ -91,7 +91,7 @@ class Node:
     ``listen`` overrides the address from the formation. ``advertise`` is the address that other servers connect to, if
     it differs from ``listen``. ``tls`` secures both incoming and outgoing connections. With ``keep_leaders``,
     the controller moves no leadership to or from this node. ``hints`` are further addresses at which to look for the
-    cluster while no peer is connected.
+    cluster while no peer is connected. The node reports ``zone`` to the controller.
 
     The constructor and :meth:`serve` raise :class:`NodeRemoved` if the node has been removed from the cluster, and
     :class:`OldCopy` if a peer knows that the data directory is out of date.
@@ -107,6 +107,7 @@ class Node:
         *,
         keep_leaders: bool = False,
         hints: Sequence[str] = (),
+        zone: str = "",
     ) -> None:
         self._loop = asyncio.get_running_loop()
         self._now = surroundings.monotonic
@@ -186,7 +187,7 @@ class Node:
         self._reporter = UsageReporter(
             self.engine.machines, self.engine.host.replicas, send=self._send_report, now=self._now
         )
-        self.executor = StepExecutor(number, self.engine, self.keeper, self._now, keeps_leaders=keep_leaders)
+        self.executor = StepExecutor(number, self.engine, self.keeper, self._now, keeps_leaders=keep_leaders, zone=zone)
         self.controller = Controller(number, self.executor, self._now, propose=self._propose_to_meta)
         self._snapshots = SnapshotServer(number, self.engine, self.clocks)
         admission = Admission(self.formation, self.members, lambda: self.formation.requires)

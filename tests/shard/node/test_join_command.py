@@ -21,9 +21,10 @@ TOKEN = new_join_token("cluster")
         ("--join {seed} --advertise {taken}", TOKEN.text, 5, "cannot listen on"),
         ("--join {seed} --advertise {free} --join-token-file {directory}", "", 2, "cannot read"),
         ("--join {seed} --advertise {free} --join-token-file token", TOKEN.text, 2, "not both"),
+        ("--join {seed} --advertise {free} --zone eu/a/1", TOKEN.text, 2, "--zone: the zone must be"),
         ("--advertise {free}", TOKEN.text, 3, "use --join"),
     ],
-    ids=range(7),
+    ids=range(8),
 )
 def test_unusable_settings_are_reported_before_anything_is_written(
     tmp_path, monkeypatch, arguments, token, code, words

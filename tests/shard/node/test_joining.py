@@ -92,6 +92,14 @@ async def test_nodes_join_through_any_node_and_become_voters_of_the_meta_group(c
     assert third.engine.host.replicas[0].has_state
 
 
+async def test_zone_is_recorded_at_the_join_and_follows_the_last_start(cluster):
+    disk = SimDisk()
+    await join(disk, JoinSettings(cluster.addresses[:1], lambda: cluster.token, cluster.addresses[1], "eu/a"), None)
+    assert cluster.layout.node(2).zone == "eu/a"
+    await cluster.start(disk, zone="eu/b")
+    await until(lambda: cluster.layout.node(2).zone == "eu/b")
+
+
 async def test_interrupted_newcomer_gets_the_same_number(cluster):
     disk = SimDisk()
     await cluster.join(disk, 1)
