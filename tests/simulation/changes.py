@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
@@ -56,7 +57,7 @@ class Changes:
         self._logs = logs
         self._membership = logs.membership
         self._nodes = nodes
-        self._hosts = len(nodes)
+        self._hosts = itertools.count(len(nodes) + 1)
         self._token: JoinToken | None = None
         self._waits_for = ""
         """The reason why the operator has not finished."""
@@ -99,11 +100,26 @@ class Changes:
     async def set_replicas(self, change: Change) -> None:
         await self._operator.insist({"type": "cluster.set", "replicas": change.number})
 
+    async def set_leader_zone(self, change: Change) -> None:
+        """Choose the zone or the region of one of the nodes."""
+        machine, membership = self._staying(change.number)[0], self._membership
+        await self._until(lambda: any(each.zone == machine.zone for each in membership.layout.nodes), PATIENCE_S)
+        zone = machine.zone.split("/")[0] if change.number % 2 else machine.zone
+        if await self._operator.insist({"type": "cluster.set", "leader_zone": zone}, unless="conflict") and zone:
+            self._world.count("state: leader zone set")
+
+    async def change_zone(self, change: Change) -> None:
+        """Restart a node with another ``--zone``."""
+        machine = self._staying(change.number)[0]
+        machine.zone = self._plan.zone_of(change.number)
+        machine.kill()
+        machine.start()
+
     async def join(self, change: Change) -> None:
         """Start as many new machines at once as the change says."""
         await self._create_token()
-        self._hosts += change.number
-        newcomers = [self._start_newcomer(f"node{self._hosts - back}") for back in range(change.number)]
+        hosts = [next(self._hosts) for _ in range(change.number)]
+        newcomers = [self._start_newcomer(f"node{host}", self._plan.zone_of(host)) for host in hosts]
         await self._until(lambda: all(each.number for each in newcomers))
 
     async def _create_token(self) -> None:
@@ -111,8 +127,9 @@ class Changes:
             created = await self._operator.insist({"type": "node.token", "ttl_ms": None})
             self._token = parse_join_token(created["token"], "the response")
 
-    def _start_newcomer(self, host: str, earlier: NodeMachine | None = None) -> NodeMachine:
+    def _start_newcomer(self, host: str, zone: str, earlier: NodeMachine | None = None) -> NodeMachine:
         machine = NodeMachine(self._world, host, self._logs.watch_node)
+        machine.zone = zone
         machine.join_with(join_addresses(self._plan), self._token)
         if earlier is not None:
             machine.starts, machine.port = earlier.starts, earlier.port
@@ -156,7 +173,7 @@ class Changes:
 
     async def _replace(self, lost: NodeMachine, *, power: bool = False) -> None:
         self._nemesis.retire(lost, power=power)
-        newcomer = self._start_newcomer(lost.host, lost)
+        newcomer = self._start_newcomer(lost.host, lost.zone, lost)
         await self._until(lambda: newcomer.number)
         if lost.number not in self._membership.layout.staying:
             self._world.count("state: node replaced by its address")

@@ -164,6 +164,11 @@ class Nemesis:
     def power_all(self, fault: Fault) -> None:
         self._kill(self._nodes, fault, power=True)
 
+    def power_zone(self, fault: Fault) -> None:
+        """Cut the power of a node and of all others in its zone."""
+        one = self._node(fault)
+        self._kill([node for node in self._nodes if node is one or node.zone == one.zone != ""], fault, power=True)
+
     def kill_all(self, fault: Fault) -> None:
         self._kill(self._nodes, fault, power=False)
 

@@ -17,6 +17,7 @@ from holdfast_shard.machine import META_GROUP, MetaMachine
 from holdfast_shard.raft import Replica
 from holdfast_shard.raft.log import CONFIG
 from holdfast_shard.raft.voters import VoterList
+from tests.simulation.spread import better_placement
 from tests.simulation.world import Violation
 
 if TYPE_CHECKING:
@@ -282,12 +283,9 @@ class Membership:
     def unsettled(self, nodes: list[NodeMachine]) -> str | None:
         """Return how the cluster differs from what is wanted, or None if it has settled."""
         nodes = [each for each in nodes if not self.layout.is_removed(each.number)]
-        count = len(nodes)
-        if {each.number: "active" for each in nodes} != {each.node: each.state for each in self.layout.nodes}:
+        count, recorded = len(nodes), {each.node: (each.state, each.zone) for each in self.layout.nodes}
+        if {each.number: ("active", each.zone) for each in nodes} != recorded:
             return f"the nodes {[each.number for each in nodes]} are recorded as {self.layout.nodes}"
-        loads = [sum(each.number in self.voters(group) for group in self._groups if group) for each in nodes]
-        if max(loads) - min(loads) > 1:
-            return f"the nodes have {loads} replicas of lock groups"
         for each in self.layout.groups:
             group, voters = each.group, self.voters(each.group)
             size = self.layout.replicas if group != META_GROUP else min(count - (count + 1) % 2, 5)
@@ -300,6 +298,17 @@ class Membership:
                 files = [name for name in machine.disk.names() if name.startswith(f"snapshot-{group}-")]
                 if node not in voters and (phase is not None or files):
                     return f"node {node} still has {files or 'a replica'} of group {group}"
+        zones = {each.number: each.zone for each in nodes}
+        return better_placement({group: self.voters(group) for group in self._groups}, zones) or self._strays(nodes)
+
+    def _strays(self, nodes: list[NodeMachine]) -> str | None:
+        """Describe a leader that is outside the leader zone, although its group has a voter there."""
+        wanted = self.layout.leader_zone
+        inside = {each.number for each in nodes if wanted and wanted in (each.zone, each.zone.split("/")[0])}
+        for group in self._groups:
+            leaders = {each.number for each in nodes if group in each.replicas and each.replicas[group].ready}
+            if inside.intersection(self.voters(group)) and not inside & leaders:
+                return f"group {group} is led by {leaders}, outside {wanted}"
         return None
 
 

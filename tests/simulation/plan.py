@@ -159,6 +159,8 @@ class Plan:
     """The number of replicas with which each lock group starts, or 0 for one on every node."""
     meta_replicas: int = 0
     """The same for the meta group, or 0 for the usual number. The controller corrects any other number."""
+    zones: tuple[str, ...] = ("",)
+    """The zones that the hosts get in turn."""
     changes: tuple[Change, ...] = ()
     ambushes: tuple[Ambush, ...] = ()
 
@@ -166,6 +168,9 @@ class Plan:
     def faults_end(self) -> float:
         ends = [fault.at + fault.seconds for fault in self.faults] + [change.at + CHANGE_S for change in self.changes]
         return max(ends, default=0.0)
+
+    def zone_of(self, host: int) -> str:
+        return self.zones[(host - 1) % len(self.zones)]
 
     def without_fault(self, index: int) -> Plan:
         return replace(self, faults=self.faults[:index] + self.faults[index + 1 :])

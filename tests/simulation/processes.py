@@ -116,6 +116,7 @@ class NodeMachine(Machine):
         self.port = NODE_PORT
         """The port on which the next process listens."""
         self.disk = SimDisk(seed=self.chance.getrandbits(32), sector_bytes=SECTOR_BYTES)
+        self.zone = ""
         self.is_old_copy = False
         """Whether the disk is an earlier copy of the node's own."""
         self.node: Node | None = None
@@ -161,9 +162,9 @@ class NodeMachine(Machine):
         )
         try:
             if self._hints:
-                settings = JoinSettings(self._hints, lambda: self._token, self.address)
+                settings = JoinSettings(self._hints, lambda: self._token, self.address, self.zone)
                 await join(self.disk, settings, None, self.world.stream(f"identity of {process.name}").randbytes)
-            self.node = Node(environment, self.address, config=CONFIG, hints=self._hints)
+            self.node = Node(environment, self.address, config=CONFIG, hints=self._hints, zone=self.zone)
             self.number = self.node.record.node
             self._on_start(self)
             await self.node.run()

@@ -122,8 +122,11 @@ def _only_simulated_clocks(world: World) -> Iterator[None]:
 
 
 def _hurried_controller(plan: Plan) -> contextlib.AbstractContextManager[object]:
-    """Shorten the controller's waits in every third run, so that it moves leaders while the faults last."""
-    if plan.seed % 3 != 2:
+    """Shorten the controller's waits in every third run, so that it moves leaders while the faults last.
+
+    A run with a leader zone would otherwise have to wait a minute for its leaders.
+    """
+    if plan.seed % 3 != 2 and all(change.what != "set_leader_zone" for change in plan.changes):
         return contextlib.nullcontext()
     return mock.patch.multiple("holdfast_shard.node.planning", CONNECTED_S=0.5, MOVE_EVERY_S=2.0, RECOVERED_S=2.0)
 
@@ -181,6 +184,8 @@ class Run:
         self.nodes = [
             NodeMachine.formed(world, number, formation, self.logs.watch_node) for number in range(1, plan.nodes + 1)
         ]
+        for node in self.nodes:
+            node.zone = plan.zone_of(node.number)
         file = FormationFile(formation.cluster, formation.secret, formation.nodes, formation.groups)
         # Without --join, a router finds the cluster only as long as one of the nodes that it knows remains.
         join = join_addresses(plan) if any(change.what in REMOVALS for change in plan.changes) else []

@@ -142,6 +142,7 @@ CHANGE_STATES = (
     "change settled",
     "dead node removed",
     "disk of a changing cluster replaced",
+    "leader zone set",
     "list of voters truncated",
     "newcomer withdrawn",
     "node replaced by its address",

@@ -20,13 +20,15 @@ NODES = (1, 2, 3, 3, 3, 3, 3, 4, 4, 5)
 OLDER_SHARE = 0.4
 """The fraction of clusters that keep the level that was drawn. An older one changes only after its upgrade."""
 
+ZONES = (("a", "b", "c"), ("a", "a", "b", "c"), ("eu/a", "eu/a", "eu/b", "us/a", "asia/a"), ("eu/a", "", "eu/b"))
+ZONES_SHARE = 0.4
 NODES_MAX = 6
 CHANGES_MAX = 5
 CHANGE_KINDS = {
     "set_replicas": 8, "join": 5, "remove": 6, "remove_and_cancel": 2, "lose_and_remove": 4, "replace_by_address": 3,
-    "replace_offline": 3, "put_back_old_copy": 1,
+    "replace_offline": 3, "put_back_old_copy": 1, "set_leader_zone": 4, "change_zone": 3,
 }  # fmt: skip
-REMOVALS = CHANGE_KINDS.keys() - {"set_replicas", "join", "replace_offline"}
+REMOVALS = {"remove", "remove_and_cancel", "lose_and_remove", "replace_by_address", "put_back_old_copy"}
 """The changes after which a node may be gone."""
 
 MOMENTS = (
@@ -48,7 +50,7 @@ VICTIMS = ("controller", "leader", "leader", "subject", "subject", "all")
 """The nodes that an ambush can hit. The subject is the node that gains or loses the replica."""
 BLOWS = ("kill_node", "power_node", "power_in_write", "pause_node", "isolate_node")
 
-CHANGE_FAULTS = ("slow_sync", "lose_members")
+CHANGE_FAULTS = ("slow_sync", "lose_members", "power_zone")
 """The kinds of faults that only runs with changes have."""
 
 
@@ -75,19 +77,21 @@ def make_plan(seed: int) -> Plan:
         replace(draw_fault(chance, CHANGES_S[1] - 1, SMALL), what=chance.choice(CHANGE_FAULTS))
         for _ in range(chance.randrange(3))
     ]
+    zones = chance.choice(ZONES) if chance.random() < ZONES_SHARE else plan.zones
     return replace(
         plan,
+        zones=zones,
         faults=tuple(faults),
         level=level,
         upgrades=True,
         meta_replicas=chance.choice((0, *range(1, plan.nodes + 1))),
         replicas=replicas,
-        changes=_changes(chance, plan.nodes, replicas),
+        changes=_changes(chance, plan.nodes, replicas, has_zones=any(zones)),
         ambushes=tuple(_ambush(chance) for _ in range(chance.randint(2, 5))),
     )
 
 
-def _changes(chance: random.Random, nodes: int, replicas: int) -> tuple[Change, ...]:
+def _changes(chance: random.Random, nodes: int, replicas: int, *, has_zones: bool) -> tuple[Change, ...]:
     """Draw changes that are each possible after the ones before. Some follow so soon that they undo another."""
     changes: list[Change] = []
     at = CHANGES_S[0] + chance.random()
@@ -99,6 +103,8 @@ def _changes(chance: random.Random, nodes: int, replicas: int) -> tuple[Change, 
             "remove": nodes > replicas,
             "remove_and_cancel": nodes > replicas,
             "lose_and_remove": nodes > replicas > 1,
+            "set_leader_zone": has_zones,
+            "change_zone": has_zones,
         }
         kinds = [kind for kind in CHANGE_KINDS if possible.get(kind, replicas > 1)]
         what, number = chance.choices(kinds, [CHANGE_KINDS[kind] for kind in kinds])[0], chance.randrange(12)

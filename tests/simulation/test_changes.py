@@ -119,6 +119,21 @@ def test_cluster_that_has_grown_to_five_nodes_heals(what: str, state: str) -> No
 
 
 @pytest.mark.long
+def test_holder_and_worker_notice_nothing_when_the_leader_zone_loses_power() -> None:
+    """The group is formed on nodes 1 to 3, so it survives only if a replica has left zone a."""
+    holder = Client(True, ((Step("hold", "a", ttl=3.0, hold=7.0, think=0.9, number=1),),))
+    worker = Client(True, ((Step("hold", "b", think=0.3, number=1),) * 25,))
+    plan = Plan(
+        1, groups=1, routers=1, clients=(holder, worker), faults=(Fault(3.5, "power_zone", seconds=5.0),), nodes=4,
+        replicas=3, zones=("a", "a", "b", "c"), changes=(Change(1.0, "set_leader_zone"),),
+    )  # fmt: skip
+    verdict = run(plan)
+    assert verdict.violation == ""
+    assert verdict.counts["state: leader zone set"]
+    assert [what for what in verdict.counts if what.startswith("outcome") or "loss" in what] == []
+
+
+@pytest.mark.long
 def test_seeds_with_changes_violate_no_guarantee() -> None:
     seeds = seeds_from(0, 4, only_changes=True)
     assert seeds[0] == CHANGES_FROM
