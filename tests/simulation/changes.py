@@ -151,11 +151,14 @@ class Changes:
 
     # Commands that destroy disks.
 
+    def _survives(self, *lost: NodeMachine) -> bool:
+        return self._membership.survives(each for each in self._nodes if each not in lost)
+
     def _can_lose(self, machine: NodeMachine) -> bool:
         """Return whether the cluster survives the loss of a node, even if the controller does not notice it at once."""
         layout = self._membership.layout
         is_shrinking = layout.replicas < 3 or any(each.outgoing for each in layout.groups)
-        return not is_shrinking and machine.number in layout.staying and self._membership.survives({machine.number})
+        return not is_shrinking and machine.number in layout.staying and self._survives(machine)
 
     async def lose_and_remove(self, change: Change) -> None:
         machine = self._staying(change.number)[0]
@@ -186,9 +189,9 @@ class Changes:
     async def replace_offline(self, change: Change) -> None:
         """Replace one disk or, if the groups can spare them, two. A change may be in progress."""
         first, *others = self._staying(change.number)
-        if not await self._until(lambda: self._membership.survives({first.number}), PATIENCE_S):
+        if not await self._until(lambda: self._survives(first), PATIENCE_S):
             return
-        lost = [first, *(each for each in others if self._membership.survives({first.number, each.number}))][:2]
+        lost = [first, *(each for each in others if self._survives(first, each))][:2]
         for machine in [each for each in self._nodes if self._membership.layout.is_removed(each.number)]:
             self._nemesis.retire(machine)
         try:

@@ -6,7 +6,7 @@ iteration of its event loop, so a node that is down counts with the replicas tha
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, NamedTuple
 
@@ -96,9 +96,9 @@ class Membership:
         """Return the committed voters of a group."""
         return self._groups[group].committed.voters
 
-    def survives(self, lost: Collection[int]) -> bool:
-        """Return whether every group would keep a majority without these disks, whichever of its lists prevails."""
-        able = {node for node, disk in self._disks.items() if node not in lost and not disk.exists(FRESH_FILE)}
+    def survives(self, survivors: Iterable[NodeMachine]) -> bool:
+        """Return whether every group would keep a majority with only these disks, whichever of its lists prevails."""
+        able = {each.number for each in survivors if not each.disk.exists(FRESH_FILE)}
         for number, group in self._groups.items():
             phases = filter(None, (copies[number].phase for copies in self._copies.values()))
             pending = (phase.voters for phase in phases if phase.config_index > group.committed.index)
