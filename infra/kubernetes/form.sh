@@ -24,7 +24,7 @@ create_secret() {
 # Waits until the pod's init container runs or has completed, and sets $state. No container starts before the pod's
 # secrets exist, and the kubelet looks for them at intervals of up to two minutes.
 wait_for() {
-    container='.status.initContainerStatuses[*].state' deadline=$(($(date +%s) + ${WAIT_SECONDS:-600}))
+    container='.status.initContainerStatuses[?(@.name=="data")].state' deadline=$(($(date +%s) + ${WAIT_SECONDS:-600}))
     while :; do
         state=$(kubectl -n "$namespace" get pod "$1" \
             -o "jsonpath={$container.running.startedAt}{$container.terminated.reason}" 2>"$errors") ||

@@ -408,19 +408,23 @@ def test_cluster_page_shows_what_the_controller_waits_for(served: Served, browse
     obstacle = {"group": 1, "reason": "catching_up", "detail": "node 2 at <b>far</b> is catching up"}
     status["shape"] |= {"settled": False, "waiting": [obstacle]}
     status["shape"]["groups"][1]["learners"] = [2]
-    status["shape"]["nodes"][1]["state"] = "joining"
+    status["shape"]["nodes"][1] |= {"state": "joining", "zone": "eu/a"}
+    status["shape"]["wanted"]["leader_zone"] = "eu"
     browser.sign_in(served.cluster.operator_key)
     with browser.answering("/console/cluster", status | Health().judge(status, 0)):
         browser.open("cluster")
         browser.one("main .note.warn", "Node 2 is slow and should lead no group: its syncs take 200 ms.")
         browser.one("[data-key=Controller] p", "The controller runs on node 1. Leaders: ")
         browser.one("[data-key=Controller] li", "Group 2 should leave the slow node 2.")
-        browser.one("[data-key=Controller] p", "with 1 replica each. A change is under way.")
+        browser.one("[data-key=Controller] p", "with 1 replica each, led from eu. A change is under way.")
         detail = "Node 2 at <b>far</b> is catching up."
         assert browser.rows("Waiting groups") == [{"Group": "Group 1", "Reason": "catching up", "Detail": detail}]
         row = browser.rows("Groups and their replicas")[1]
         assert (row["Node 2 slow"], row["Group"].endswith("1 of 1 healthy")) == ("learner", True)
-        assert [row["State"] for row in browser.rows("Servers")][:2] == ["responding", "responding, joining"]
+        assert [row["State"] for row in browser.rows("Servers")][:2] == [
+            "responding",
+            "responding, joining, in zone eu/a",
+        ]
         assert browser.violations() == []
 
 

@@ -14,10 +14,11 @@ from typing import Any
 import pytest
 import yaml
 
+from holdfast.cluster import LocalCluster, Shape
 from tests.support.ports import free_ports
 
 from .infra import INFRA, agent_running, replaced, with_lock
-from .running import HOLDFAST, Deployment, holdfast
+from .running import HOLDFAST, Deployment, formation, holdfast
 
 
 @pytest.fixture
@@ -61,6 +62,33 @@ def test_systemd_unit_commands_start_working_cluster(
     monkeypatch.setenv("HOLDFAST_AGENT_LISTEN", str(tmp_path / "agent.sock"))
     with agent_running(command_of("holdfast-agent.service"), tmp_path / "agent.sock") as url:
         with_lock(url, key)
+
+
+@pytest.mark.long
+def test_systemd_template_adds_a_node_in_the_zone_of_its_machine(
+    deployment: Deployment, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    port = free_ports(1)[0]
+    places = {"0.0.0.0:71%i": f"127.0.0.1:{port}", "%H:71%i": f"127.0.0.1:{port}", "0.0.0.0:72%i": "127.0.0.1:0"}
+    places |= {"%i": "01", "%H": "host-1.example", "/var/lib/holdfast": str(tmp_path), "/etc/holdfast": str(tmp_path)}
+    unit = replaced((INFRA / "systemd" / "holdfast-node@.service").read_text(), places)
+    with LocalCluster(tmp_path, shape=Shape(1, 1, 1), tls=True) as cluster:
+        operator = os.environ | cluster.environment
+        token = json.loads(holdfast("node", "token", "--json", environment=operator).stdout)["token"]
+        (tmp_path / "token").write_text(token)
+        joining = {
+            "#join = ": "join = ",
+            "node-1.example:7001,node-2.example:7001": formation(cluster)["nodes"][0][1],
+            '#join-token-file = "/run/holdfast-join-': 'join-token-file = "',
+            "tls/node-1": "tls/node",
+        }
+        (tmp_path / "holdfast.toml").write_text(replaced((INFRA / "systemd" / "holdfast.toml").read_text(), joining))
+        for variable, value in re.findall(r"^Environment=(\w+)=(.+)$", unit, re.MULTILINE):
+            monkeypatch.setenv(variable, value)
+        deployment.run("node", *re.findall(r"^ExecStart=\S+ (.+)$", unit, re.MULTILINE)[0].split())
+        _, node = json.loads(holdfast("cluster", "wait", "--json", environment=operator).stdout)["nodes"]
+    assert (node["address"], node["zone"]) == (f"127.0.0.1:{port}", "host-1.example")
+    assert (tmp_path / "node-01" / "identity").exists()
 
 
 @pytest.mark.parametrize(

@@ -18,6 +18,11 @@ from .running import formation
 PAGE = (ROOT / "docs" / "operations" / "scaling.md").read_text()
 
 
+class ZonedCluster(LocalCluster):
+    def node_arguments(self, number):
+        return ["--zone", "eu/a" if number == 4 else "us/a"]
+
+
 @pytest.fixture
 def background():
     started = []
@@ -35,8 +40,8 @@ def background():
 @pytest.mark.long
 @pytest.mark.timeout(300)
 def test_commands_change_a_cluster_that_keeps_its_shape_after_a_restart(tmp_path, monkeypatch, background):
-    show, create_token, join, remove, more_replicas, fewer_replicas = blocks(PAGE, "sh")
-    cluster = LocalCluster(tmp_path, shape=Shape(nodes=4, groups=1), tls=True)
+    show, create_token, join, remove, more_replicas, leader_zone, fewer_replicas = blocks(PAGE, "sh")
+    cluster = ZonedCluster(tmp_path, shape=Shape(nodes=4, groups=1), tls=True)
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("PATH", f"{BIN}{os.pathsep}{os.environ['PATH']}")
 
@@ -64,5 +69,8 @@ def test_commands_change_a_cluster_that_keeps_its_shape_after_a_restart(tmp_path
         assert list(cluster.nodes) == [1, 3, 4, 6]
         assert voters() == [1, 3, 4, 5, 6]
         shell(fewer_replicas)
-        assert len(voters()) == 3
+        remaining = voters()
+        assert len(remaining) == 3
+        assert {4, 5} < set(remaining), "each is the only node of its zone"
+        assert "leaders in eu" in shell(f"{leader_zone.strip()} --yes")
         shell("holdfast lock deploy -- true")

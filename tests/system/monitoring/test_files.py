@@ -31,7 +31,7 @@ def of_kind(built: str, *kinds: str) -> dict[str, Any]:
 
 @needs("kustomize")
 @needs("kubernetes-validate")
-@pytest.mark.parametrize("folder", ["base", "examples/tracing"])
+@pytest.mark.parametrize("folder", ["base", "examples/tracing", "examples/zones"])
 def test_kubernetes_manifests_are_valid_and_include_monitoring(folder: str, tmp_path: Path) -> None:
     built = output_of("kustomize", "build", INFRA / "kubernetes" / folder)
     (tmp_path / "built.yaml").write_text(built)
@@ -48,7 +48,7 @@ def test_kubernetes_manifests_are_valid_and_include_monitoring(folder: str, tmp_
         assert monitor["spec"]["selector"]["matchLabels"] == pod["metadata"]["labels"]
         ports = {port["name"] for port in pod["spec"]["containers"][0]["ports"]}
         assert monitor["spec"]["podMetricsEndpoints"][0]["port"] in ports
-    assert built.count("--otlp-endpoint") == (0 if folder == "base" else 3)
+    assert built.count("--otlp-endpoint") == (3 if folder == "examples/tracing" else 0)
 
 
 @needs("docker-compose")
@@ -94,7 +94,7 @@ def test_infra_scripts_pass_shellcheck() -> None:
 def test_logrotate_loses_and_repeats_no_audit_record(tmp_path: Path) -> None:
     data, settings = tmp_path / "cluster" / "node-1", tmp_path / "holdfast.logrotate"
     text = (INFRA / "systemd" / settings.name).read_text()
-    settings.write_text(text.replace("/var/lib/holdfast/node", str(data)).replace("su holdfast holdfast", ""))
+    settings.write_text(text.replace("/var/lib/holdfast", str(data.parent)).replace("su holdfast holdfast", ""))
     settings.chmod(0o644)
     audit = data / "audit.jsonl"
     with LocalCluster(data.parent, shape=Shape(nodes=1, groups=1, replicas=1)) as cluster:

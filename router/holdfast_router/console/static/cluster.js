@@ -79,8 +79,9 @@ function routerState({ up, reported, clients }, isThis) {
 }
 
 function nodeState({ node, up }, shape) {
-  const { state } = shape.nodes.find((one) => one.node === node) ?? { state: "active" };
-  return [up ? "responding" : h("span", { class: "bad" }, "not responding"), state !== "active" && `, ${state}`];
+  const { state, zone } = shape.nodes.find((one) => one.node === node) ?? { state: "active" };
+  const health = up ? "responding" : h("span", { class: "bad" }, "not responding");
+  return [health, state !== "active" && `, ${state}`, zone ? `, in zone ${zone}` : null];
 }
 
 function servers(shape, nodes, routers, warnings) {
@@ -116,7 +117,7 @@ function servers(shape, nodes, routers, warnings) {
 function controller(shape, nodes) {
   const host = nodes.find((one) => one.controls);
   if (!host) return null;
-  const { groups, replicas } = shape.wanted;
+  const { groups, replicas, leader_zone: zone } = shape.wanted;
   const led = shape.nodes.map(({ node, leads }) => `${leads} on node ${node}`);
   const obstacles = shape.waiting.map(({ group, reason, detail }) => ({
     key: `${group} ${reason}`,
@@ -124,7 +125,7 @@ function controller(shape, nodes) {
   }));
   const moves = host.waiting.filter((text) => !shape.waiting.some(({ detail }) => detail === text));
   return panel("Controller", [
-    h("p", {}, `Wanted: ${counted(groups, "lock group")} with ${counted(replicas, "replica")} each. `,
+    h("p", {}, `Wanted: ${counted(groups, "lock group")} with ${counted(replicas, "replica")} each${zone && `, led from ${zone}`}. `,
       shape.settled ? h("span", { class: "good" }, "The cluster has settled.") : h("span", { class: "warn" }, "A change is under way.")),
     obstacles.length > 0 && table("Waiting groups", [["Group"], ["Reason"], ["Detail"]], obstacles, ""),
     h("p", {}, `The controller runs on node ${host.node}. Leaders: ${led.join(", ")}.`),
