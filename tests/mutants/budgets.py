@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from holdfast.protocol.names import prefixes_of
-from holdfast_shard.machine import snapshot
+from holdfast_shard.machine import snapshot_writer
 from holdfast_shard.machine.expiry import Expiry
 from holdfast_shard.machine.lock_table import LockTable
 from holdfast_shard.machine.rows import Hold, Mark
@@ -46,7 +46,7 @@ MUTANTS = (
     Mutant("a snapshot copies a whole slot", Promise.IN_TURN, patch(Export, "lock", _copies_the_whole_slot), (_WORK,)),
     Mutant(
         "deferred grants are lost in a snapshot", Promise.ALIKE,
-        patch(snapshot, "_deferred_rows", lambda lock_table: []), (_WORK,),
+        patch(snapshot_writer, "_deferred_rows", lambda lock_table: []), (_WORK,),
     ),
     Mutant(
         "an operation meets deadlines that are not marked", Promise.GATE,

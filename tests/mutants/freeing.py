@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import deque
 
-from holdfast_shard.machine import snapshot
+from holdfast_shard.machine import snapshot_reader
 from holdfast_shard.machine.lock_table import LockTable
 from holdfast_shard.machine.rows import Hold, Lease, Session, Waiter
 
@@ -49,6 +49,6 @@ MUTANTS = (
     ),
     Mutant(
         "a restored replica takes waiters that are over for waiting ones", Promise.ALIKE,
-        patch(snapshot, "LockTable", _KnowsNoneThatAreOver), (_REPLICAS,),
+        patch(snapshot_reader, "LockTable", _KnowsNoneThatAreOver), (_REPLICAS,),
     ),
 )  # fmt: skip

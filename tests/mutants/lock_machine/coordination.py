@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from holdfast.protocol.frames import Answers, MarkKind, Stamped
-from holdfast_shard.machine import marks, snapshot, tree
+from holdfast_shard.machine import marks, snapshot, snapshot_reader, snapshot_writer, tree
 from holdfast_shard.machine.account import Account
 from holdfast_shard.machine.backlog import Backlog
 from holdfast_shard.machine.claims import Claims
@@ -71,8 +71,8 @@ def life_of_a_mark_shortened(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @MUTANTS.add
 def mark_lost_in_a_snapshot(monkeypatch: pytest.MonkeyPatch) -> None:
-    real = snapshot._lock_row
-    monkeypatch.setattr(snapshot, "_lock_row", lambda lock, level: real(lock, level)[:6])
+    real = snapshot_writer._lock_row
+    monkeypatch.setattr(snapshot_writer, "_lock_row", lambda lock, level: real(lock, level)[:6])
 
 
 @MUTANTS.add
@@ -170,14 +170,14 @@ def cancelled_folder_blocks(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @MUTANTS.add
 def order_begins_anew_after_a_restore(monkeypatch: pytest.MonkeyPatch) -> None:
-    real = snapshot._Import._globals
+    real = snapshot_reader._Import._globals
 
-    def read_globals(self: snapshot._Import, row: snapshot.GlobalsRow) -> None:
+    def read_globals(self: snapshot_reader._Import, row: snapshot.GlobalsRow) -> None:
         for tenant in row.tenants:
             tenant.last_order = 0
         real(self, row)
 
-    monkeypatch.setattr(snapshot._Import, "_globals", read_globals)
+    monkeypatch.setattr(snapshot_reader._Import, "_globals", read_globals)
 
 
 # Metadata, callers and accounts.
@@ -224,4 +224,4 @@ def lock_time_from_before_the_level(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @MUTANTS.add
 def history_lost_in_a_snapshot(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(snapshot, "_history_rows", lambda lock_table: [])
+    monkeypatch.setattr(snapshot_writer, "_history_rows", lambda lock_table: [])

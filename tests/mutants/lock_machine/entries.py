@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from holdfast_shard.machine import base, dispatch, snapshot
+from holdfast_shard.machine import base, dispatch, snapshot_reader, snapshot_writer
 from holdfast_shard.machine.base import BaseMachine, Entry, parse_entry
 from holdfast_shard.machine.expiry import Expiry
 from holdfast_shard.machine.lock_table import LockTable
@@ -189,23 +189,23 @@ def piece_written_after_its_change(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @MUTANTS.add
 def snapshot_without_answers(monkeypatch: pytest.MonkeyPatch) -> None:
-    real = snapshot._client_row
+    real = snapshot_writer._client_row
 
-    monkeypatch.setattr(snapshot, "_client_row", lambda client, answers: real(client, []))
+    monkeypatch.setattr(snapshot_writer, "_client_row", lambda client, answers: real(client, []))
 
 
 @MUTANTS.add
 def snapshot_without_what_is_over(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(snapshot, "_unfreed", lambda lock_table: [])
+    monkeypatch.setattr(snapshot_writer, "_unfreed", lambda lock_table: [])
 
 
 @MUTANTS.add
 def restored_waiters_never_time_out(monkeypatch: pytest.MonkeyPatch) -> None:
-    real = snapshot._Import._waiter
+    real = snapshot_reader._Import._waiter
 
-    def waiter(self: snapshot._Import, lock: Lock, row: Any) -> None:
+    def waiter(self: snapshot_reader._Import, lock: Lock, row: Any) -> None:
         real(self, lock, row)
         assert lock.queue is not None
         lock.tenant.timers.discard(next(reversed(lock.queue.values())))
 
-    monkeypatch.setattr(snapshot._Import, "_waiter", waiter)
+    monkeypatch.setattr(snapshot_reader._Import, "_waiter", waiter)

@@ -8,7 +8,7 @@ import pytest
 
 from holdfast.protocol import limits
 from holdfast.protocol.frames import GONE, SDK_HELD, EventKind, Kind, MarkKind, Mode, Options, QuotaShare, Status
-from holdfast_shard.machine import LockMachine, snapshot
+from holdfast_shard.machine import LockMachine, snapshot_writer
 from tests.shard.machine import invariants
 from tests.shard.machine.driver import GENESIS, Client, Cluster, Op, frame, section
 from tests.shard.machine.measures import bytes_of, work_max
@@ -166,7 +166,7 @@ def test_tenants_take_turns_at_deferred_grants(cluster, one, monkeypatch) -> Non
 
 @pytest.mark.parametrize("shape", ["offers", "sessions", "unfreed"])
 def test_snapshot_copies_single_rows_and_splits_chunks_by_size(cluster, one, monkeypatch, shape) -> None:
-    monkeypatch.setattr(snapshot, "CHUNK_ROWS", 50)
+    monkeypatch.setattr(snapshot_writer, "CHUNK_ROWS", 50)
     if shape == "offers":
         many(one, Kind.MARK, "{q}/#", lease=MarkKind.OFFER)
     elif shape == "sessions":
@@ -174,7 +174,7 @@ def test_snapshot_copies_single_rows_and_splits_chunks_by_size(cluster, one, mon
     else:
         one.batch([Op(Kind.END, lease=lease) for lease in many(one, Kind.ACQUIRE, "{q}/#")])
     encoded = []
-    monkeypatch.setattr(snapshot, "encode", lambda row: encoded.append(row) or msgspec.msgpack.encode(row))
+    monkeypatch.setattr(snapshot_writer, "encode", lambda row: encoded.append(row) or msgspec.msgpack.encode(row))
     rows, export = cluster.machine.rows_digest(), cluster.machine.export()
     chunks = [next(export)]
     assert len(chunks[0]) < limits.SLOTS + 1000
