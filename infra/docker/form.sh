@@ -13,6 +13,12 @@ for journal in "$cluster"/node-*/journal* "$cluster"/node-*/begun; do
         exit 1
     fi
 done
+for snapshot in "$cluster"/node-*/snapshot-*; do
+    if [ -e "$snapshot" ]; then
+        echo "form.sh: $cluster/formation.json is missing, but ${snapshot%/*} has restored data: finish the restore" >&2
+        exit 1
+    fi
+done
 rm -rf "$cluster/new" "$cluster"/node-*
 formed=$(holdfast node form --out "$cluster/new" "$@")
 for key in api_key operator_key; do

@@ -9,6 +9,9 @@ from pathlib import Path
 import pytest
 import yaml
 
+from holdfast_shard.backup.file import Backup
+from holdfast_shard.backup.restore import Restore
+from tests.shard.backup.history import TAKEN_MS, History
 from tests.support import kubectl
 
 from .examples import blocks
@@ -138,6 +141,18 @@ def test_docker_form_starts_over_after_a_failure_but_keeps_used_data(root):
     (cluster / "formation.json").unlink()
     assert "a node has run" in run(root, *command).stderr
     assert (cluster / "node-1" / "identity").exists()
+
+
+def test_docker_form_keeps_restored_directories_even_without_the_formation_file(root):
+    cluster = root / "cluster"
+    with Backup(History().back_up(root / "backup")) as backup:
+        made = Restore(backup, ["127.0.0.1:7001"], replicas=1, closed_ms=0, rerun_windows=False, now_ms=TAKEN_MS)
+        formation = made.write(cluster)
+    command, files = [INFRA / "docker" / "form.sh", cluster, root], set((cluster / "node-1").iterdir())
+    assert run(root, *command).returncode == 0
+    formation.unlink()
+    assert "has restored data" in run(root, *command).stderr
+    assert set((cluster / "node-1").iterdir()) == files
 
 
 def test_kubernetes_nodes_never_share_a_machine_and_agents_have_a_quota():
