@@ -60,6 +60,8 @@ class Kind(enum.IntEnum):
     """Record the controller's changes to the layout of the cluster (meta group only, level 5 and up)."""
     JOIN = 25
     """Give a new node its number (meta group only, level 5 and up)."""
+    MOVE = 26
+    """Apply a step of a move of slots between lock groups (servers only, level 5 and up)."""
     GET = 32
     CHECK = 33
     LIST = 34
@@ -182,6 +184,14 @@ on, ``SDK_HELD + n`` also allows the hold to be delegated with ``n`` tokens.
 """
 BELIEVED: Final = SDK_HELD
 """The name of ``SDK_HELD`` in earlier releases."""
+
+FOLLOWS_TABLE: Final = 2
+"""The value in the token column of a CLAIM whose client starts the claim over when the slot table changes.
+
+It implies ``SDK_HELD``. A client that claims with a lower value keeps the group from giving up slots.
+"""
+FOLLOWS_TABLE_UNHELD: Final = 3
+"""``FOLLOWS_TABLE`` without ``SDK_HELD`` (level 5 and up). At level 4 it means ``SDK_HELD``."""
 
 PROCESS_SHIFT: Final = 32
 """The position of a process number in the token column of an ACQUIRE (level 5 and up).

@@ -195,6 +195,18 @@ STEPS_PER_ENTRY_MAX = 1000  # Not Final, for the same reason.
 """The most steps that applying one Raft log entry may spend on deadlines, queued grants, refusals, recalls and removals
 (level 5)."""
 
+MOVE_SLOTS_MAX: Final = 32
+"""The most slots in one move between groups."""
+MOVE_PAUSE_MS_DEFAULT: Final = 250
+MOVE_PAUSE_MS_MAX: Final = 4000
+"""The longest time for which a move may postpone the acquires in its slots."""
+MOVE_BYTES_MAX: Final = 1 << 20
+"""The largest encoded state of the slots in one move. It always fits in a group request."""
+MOVE_ROWS_MAX: Final = 4000
+"""The most lock names and request ids in the slots of one move, unless a single slot has more."""
+MOVE_SLOT_ROWS_MAX: Final = 65_536
+"""The most lock names and request ids with which a slot is examined for a move. More rarely fit in its bytes."""
+
 TOKEN_MAX: Final = (1 << 53) - 1
 """The largest token. It fits in a JSON number and in an SQL BIGINT."""
 

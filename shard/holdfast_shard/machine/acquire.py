@@ -474,7 +474,9 @@ class Acquire:
         """Record that a request with a request id has stolen the lock, so that a retry does not take the lock from
         another holder."""
         if options.steal and options.request and self._lock_table.level >= HARDENED:
-            lock.tenant.request_ids.note_steal(options.request, lock.name, self._lock_table.clock, has_robbed)
+            lock.tenant.request_ids.note_steal(
+                options.request, lock.slot, lock.name, self._lock_table.clock, has_robbed
+            )
 
 
 def _has_unrevoked_holder(lock: Lock) -> bool:

@@ -7,14 +7,18 @@ See "Work per entry" in ``docs/internals/locks.md``.
 from __future__ import annotations
 
 from collections.abc import Callable
+from heapq import nsmallest
 from typing import Final
 
+from .lease_table import CANCELLED
 from .lock_table import LockTable
 from .rows import Lock, Tenant
-from .work import PASS_ON, RECALL, SERVE, SWEEP, TREE_STEPS, Span, Task
+from .work import END_CLAIMS, PASS_ON, RECALL, SERVE, SWEEP, TREE_STEPS, Span, Task
 
 STEPS_PER_TURN: Final = 50
 """The number of steps spent on one tenant's tasks before the next tenant gets a turn."""
+CLAIMS_PER_TASK: Final = 100
+"""The number of old claims that are cancelled after one search of a tenant's waiting claims."""
 
 
 class Backlog:
@@ -76,6 +80,25 @@ class Backlog:
             self._serve_name(tenant, slot, name)
         elif kind == RECALL:
             lock_table.recall_all(tenant)
+        elif kind == END_CLAIMS:
+            self._end_old_claims(tenant, span)
+
+    def _end_old_claims(self, tenant: Tenant, span: Span) -> None:
+        lock_table = self._lock_table
+        waiting = [waiter for pool in tenant.pools.values() if pool.queue is not None for waiter in pool.queue.values()]
+        old = {
+            waiter.order: waiter
+            for waiter in waiting
+            if waiter.order <= span[1]
+            and (tenant.number, waiter.lease.client.number) in lock_table.moves.old_claimers
+            and not lock_table.is_void(waiter)
+        }
+        lock_table.work.steps_left -= min(len(old), CLAIMS_PER_TASK) + len(waiting) // CLAIMS_PER_TASK
+        for order in nsmallest(CLAIMS_PER_TASK, old):
+            lock_table.end_ticket(old[order], CANCELLED)
+            lock_table.drop_if_free(old[order].lock)
+        if len(old) > CLAIMS_PER_TASK:
+            lock_table.work.defer(tenant.number, (END_CLAIMS, 0, ""), span)
 
     def _pass_on_in_trees(self) -> None:
         """Grant the waiting tree lock requests that are no longer blocked, earliest first."""

@@ -8,9 +8,10 @@ from __future__ import annotations
 
 from heapq import heapify, heappop, heappush
 
-from holdfast.protocol.frames import SDK_HELD, Options, Status
+from holdfast.protocol.frames import FOLLOWS_TABLE, FOLLOWS_TABLE_UNHELD, SDK_HELD, Options, Status
+from holdfast.protocol.levels import HARDENED
 from holdfast.protocol.limits import CLAIM_BYTES_MAX, CLAIM_NAMES_MAX, POOLS_MAX
-from holdfast.protocol.names import SEPARATORS, prefixes_of, slot_of
+from holdfast.protocol.names import SEPARATORS, prefixes_of, slot_of, tag_of
 
 from . import work
 from .acquire import Acquire
@@ -26,9 +27,8 @@ from .work import SERVE
 
 
 class Claims:
-    def __init__(self, lock_table: LockTable, owned: bytes) -> None:
+    def __init__(self, lock_table: LockTable) -> None:
         self._lock_table = lock_table
-        self._owned = owned
         self._acquire = Acquire(lock_table)
         self._expiry = Expiry(lock_table)
         self.backlog = Backlog(lock_table, self._serve_name)
@@ -37,11 +37,17 @@ class Claims:
 
     def claim(
         self, client: Client, seq: int, prefix: str, lease_number: int, ttl: int, wait: int, options: Options,
-        sdk_held: bool,
+        flags: int,
     ) -> Answer:  # fmt: skip
         """Acquire one of the names in ``options.cursor`` (one per line) or, if it is empty, a name offered under
-        ``prefix``."""
+        ``prefix``. ``flags`` is 0, ``SDK_HELD``, ``FOLLOWS_TABLE`` or ``FOLLOWS_TABLE_UNHELD``."""
         lock_table, tenant = self._lock_table, client.tenant
+        follows_table = flags >= FOLLOWS_TABLE and lock_table.level >= HARDENED
+        sdk_held = flags > 0 and not (follows_table and flags == FOLLOWS_TABLE_UNHELD)
+        if follows_table:
+            lock_table.moves.old_claimers.pop((tenant.number, client.number), None)
+        elif lock_table.level >= HARDENED:
+            lock_table.note_old_claimer(client, lock_table.caller)
         if lease_number or options.mode or options.session or options.request or options.steal or options.reentrant:
             return invalid("a claim is exclusive, has a lease of its own and no request id, and does not steal")
         if options.cursor and self.names_left <= 0:
@@ -52,8 +58,11 @@ class Claims:
         if wrong is not None:
             return wrong
         slots = [slot_of(tenant.number, name) for name in names]
-        if not all(self._owned[slot] for slot in slots):
-            return invalid("the names of a claim belong to the group that it is sent to")
+        if not self._owns(tenant, slots, prefix):
+            # An old client would repeat the claim in this group for ever.
+            return (
+                ASK_AGAIN if follows_table else invalid("the names of a claim belong to the group that it is sent to")
+            )
         for slot, name in zip(slots, names, strict=True):
             self._expiry.expire_name(tenant, slot, name)
         # Serve the waiting claims first, so that this one cannot overtake them.
@@ -81,6 +90,13 @@ class Claims:
         for lock in unasked if answer[0] == QUEUED else {}:
             lock_table.recall_unused(lock)
         return answer
+
+    def _owns(self, tenant: Tenant, slots: list[int], prefix: str) -> bool:
+        """Return whether this group owns the slots of a claim's names or, without names, that of the prefix's tag."""
+        owned = self._lock_table.owned
+        if not slots and self._lock_table.level >= HARDENED and tag_of(prefix) != prefix:
+            return owned[slot_of(tenant.number, prefix)] != 0
+        return all(owned[slot] for slot in slots)
 
     def _may_be_unused(self, lock: Lock) -> bool:
         """Return whether a non-blocking acquire might still succeed, because the lock's only holders are an agent or

@@ -8,7 +8,7 @@ from holdfast.protocol.frames import QuotaShare
 from holdfast.protocol.levels import DELEGATING
 from holdfast.protocol.limits import SESSION_ID_BYTES
 
-from .request_ids import RequestIds
+from .request_ids import RequestIndex
 from .rows import (
     Client,
     Lease,
@@ -52,6 +52,7 @@ class ClientTable:
         """The clients in each bucket, keyed by (tenant number, client number)."""
         self.sessions: dict[int, dict[bytes, Session]] = {}
         """The state that this group keeps for each live session, by tenant number and session id."""
+        self.request_index: RequestIndex = {}
         self.snapshot_observer: SnapshotObserver | None = None
         self.noteworthy: set[int] = set()
         """The tenants whose quota usage must be reported promptly. This is the same set object as
@@ -62,7 +63,7 @@ class ClientTable:
     def tenant(self, number: int) -> Tenant:
         found = self.tenants.get(number)
         if found is None:
-            found = self.tenants[number] = Tenant(number, self.stamp, self.timers)
+            found = self.tenants[number] = Tenant(number, self.stamp, self.timers, self.request_index)
         return found
 
     def lift(self, stamp: int) -> None:
@@ -89,6 +90,7 @@ class ClientTable:
 
     def forget_tenant(self, tenant: Tenant) -> None:
         """Remove a deleted tenant that has no rows left."""
+        tenant.request_ids.remove_expired(NEVER)
         del self.tenants[tenant.number]
         self.sessions.pop(tenant.number, None)
         self.noteworthy.discard(tenant.number)
@@ -143,8 +145,8 @@ class ClientTable:
         del self.clients[bucket_of(tenant, client.number)][(tenant, client.number)]
         client.tenant.clients -= 1
         if not client.tenant.clients:
-            # All request ids have expired, because a client is retained at least as long as its request ids.
-            client.tenant.request_ids = RequestIds()
+            # Only imported records can remain, because a client is retained at least as long as its request ids.
+            client.tenant.request_ids.remove_expired(self.clock)
 
     # Notifying a snapshot in progress before a row changes.
 

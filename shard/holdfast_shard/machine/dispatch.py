@@ -100,22 +100,19 @@ class Dispatcher:
         "_leases",
         "_lock_table",
         "_marks",
-        "_owned",
         "_postponed",
         "_release",
         "claims",
     )
 
-    def __init__(self, lock_table: LockTable, owned: bytes) -> None:
-        """Create a dispatcher. ``owned`` has one byte per slot, and the byte is 1 if this group owns that slot."""
+    def __init__(self, lock_table: LockTable) -> None:
         self._lock_table = lock_table
-        self._owned = owned
         self._acquire = Acquire(lock_table)
         self._callers = Callers()
         self._release = Release(lock_table)
         self._leases = Leases(lock_table)
         self._marks = Marks(lock_table, self._release)
-        self.claims = Claims(lock_table, owned)
+        self.claims = Claims(lock_table)
         self._expiry = Expiry(lock_table)
         self._postponed: set[str] = set()
         """The lock names for which an ``_OVERWRITING`` operation of the current batch was postponed. The client must
@@ -134,7 +131,8 @@ class Dispatcher:
             note_sender(client, caller)
         lock_table.caller = client.caller
         relays, applied = client.sender == EACH_CALLER, 0
-        is_closed = lock_table.closed_ms() > 0
+        owned = lock_table.owned
+        is_restricted = lock_table.closed_ms() > 0 or lock_table.moves.pause.until > lock_table.clock
         answered, watermark = client.answers, client.watermark
         ceiling = watermark + ANSWERS_PER_CLIENT_MAX
         kinds, all_options, level = batch.kinds, batch.options, lock_table.level
@@ -153,15 +151,15 @@ class Dispatcher:
                 kind, slot = kinds[at], slots[2 * at] | slots[2 * at + 1] << 8
                 if kind not in _FIRST_LEVEL or level < _FIRST_LEVEL[kind]:
                     answer = invalid(f"kind {kind} is no operation of a client")
-                elif (slot >= SLOTS or not self._owned[slot]) and kind in NAMED:
-                    answer = refused(Status.MOVED)
+                elif (slot >= SLOTS or not owned[slot]) and kind in NAMED:
+                    answer = self._refuse_foreign(client, seq)
                 else:
                     options = all_options.get(at, PLAIN_OPTIONS) if all_options else PLAIN_OPTIONS
                     if relays:
                         lock_table.caller = relayed_caller(lock_table, client, options)
                     name, lease, token, ttl, wait = names[at], leases[at], token_column[at], ttls[at], waits[at]
-                    if is_closed and kind in _WHEN_OPEN:
-                        answer = ASK_AGAIN
+                    if is_restricted and self._must_wait(kind, slot):
+                        answer = refused(Status.MOVED, lock_table.closed_ms() or None)
                     elif client.tenant.is_strained:
                         answer = self._apply_strained(kind, client, seq, slot, name, lease, token, ttl, wait, options)
                     else:
@@ -179,6 +177,20 @@ class Dispatcher:
         if self._postponed:
             self._postponed.clear()
         return Answers(bytes(statuses), tokens, deadlines, details)
+
+    def _refuse_foreign(self, client: Client, seq: int) -> Answer:
+        """Reject an operation in a slot of another group. The response is remembered, because the slot may arrive
+        before a late copy of the operation does."""
+        answer = refused(Status.MOVED)
+        if self._lock_table.level >= HARDENED:
+            client.answers[seq] = answer
+        return answer
+
+    def _must_wait(self, kind: int, slot: int) -> bool:
+        """Return whether the operation is postponed, in a group that is either closed or has paused some slots."""
+        if self._lock_table.closed_ms() > 0:
+            return kind in _WHEN_OPEN
+        return kind == _ACQUIRE and slot in self._lock_table.moves.pause.slots
 
     def _dispatch(
         self, kind: int, client: Client, seq: int, slot: int, name: str, lease: int, token: int, ttl: int, wait: int,
@@ -232,7 +244,7 @@ class Dispatcher:
         if kind == _SEAL:
             return self._leases.seal(client, opener=token, lease_number=lease, ttl=ttl, options=options)
         if kind == _CLAIM:
-            return self.claims.claim(client, seq, name, lease, ttl, wait, options, sdk_held=token > 0)
+            return self.claims.claim(client, seq, name, lease, ttl, wait, options, flags=token)
         if kind == _MARK:
             return self._marks.mark(client, slot, name, mark_kind=lease, value=token, ttl=ttl)
         if kind == _WITHDRAW:
@@ -254,7 +266,7 @@ class Dispatcher:
             return (past.status, past.token, 0, None)
         answer = self._dispatch(kind, client, seq, slot, name, lease, token, ttl, wait, replace(options, request=b""))
         if answer[0] == OK or answer[0] == NOT_HELD[0]:
-            request_ids.note_change(options.request, subject, clock, answer[0], answer[1])
+            request_ids.note_change(options.request, slot, subject, clock, answer[0], answer[1])
         return answer
 
     def _apply_strained(

@@ -36,6 +36,8 @@ from .dispatch import Dispatcher
 from .expiry import Expiry
 from .inspection import Inspection, Place
 from .lock_table import LockTable
+from .move_records import MoveStatus
+from .moves import Moves
 from .quota_shares import Amounts, Usage
 from .records import NEVER_RESTORED, Genesis
 from .responses import PLAIN_OPTIONS, refused
@@ -52,15 +54,17 @@ revoked."""
 class LockMachine(BaseMachine):
     def __init__(self, genesis: Genesis) -> None:
         born = encode([genesis.cluster, genesis.group, list(genesis.slots), list(genesis.quota_shares)])
-        super().__init__(born, genesis.level)
-        self._owned = bytearray(SLOTS)
+        super().__init__(born + encode(genesis.stamp) if genesis.stamp else born, genesis.level)
+        self.stamp = genesis.stamp
+        owned = bytearray(SLOTS)
         for slot in genesis.slots:
-            self._owned[slot] = 1
+            owned[slot] = 1
         self._observer: Observer | None = None
         self.noteworthy: set[int] = set()
         """The tenants that exhausted a quota share or received a new one since the last :meth:`take_noteworthy`. Not
         replicated."""
-        self._use(LockTable(level=genesis.level))
+        self._use(LockTable(level=genesis.level, stamp=genesis.stamp))
+        self._lock_table.owned = bytes(owned)
         for quota_share in genesis.quota_shares:
             self._lock_table.tenant(quota_share.tenant).allot(quota_share)
 
@@ -72,7 +76,8 @@ class LockMachine(BaseMachine):
         self.timers = lock_table.timers
         self._expiry = Expiry(lock_table)
         self._inspection = Inspection(lock_table)
-        self._dispatcher = Dispatcher(lock_table, bytes(self._owned))
+        self._dispatcher = Dispatcher(lock_table)
+        self._moves = Moves(lock_table, self._dispatcher.claims.backlog)
 
     # The implementation of BaseMachine.
 
@@ -180,6 +185,9 @@ class LockMachine(BaseMachine):
                 # The ``tokens`` column carries the tenant number.
                 self._recall(batch.tokens[position], slots[position], batch.names[position])
                 statuses.append(Status.OK)
+            elif kind == Kind.MOVE and self.level >= HARDENED:
+                statuses.append(self._moves.apply(batch.options.get(position, PLAIN_OPTIONS).change))
+                self.stamp = self._lock_table.stamp  # An import may have raised it.
             else:
                 statuses.append(Status.INVALID)
         return Answers(bytes(statuses), [0] * len(statuses), [0] * len(statuses), {})
@@ -201,6 +209,21 @@ class LockMachine(BaseMachine):
         self._inspection.wanted.clear()
         parts = [wanted[at : at + OPERATIONS_PER_BATCH_MAX] for at in range(0, len(wanted), OPERATIONS_PER_BATCH_MAX)]
         return [encode([_recalling(part)]) for part in parts]
+
+    # Moves.
+
+    def owns(self, slot: int) -> bool:
+        return slot < SLOTS and self._lock_table.owned[slot] != 0
+
+    def move_status(self, clock_ms: int = 0) -> MoveStatus:
+        """Return the progress of moves. A leader passes the group clock's present reading, which is later than that of
+        the last entry."""
+        return self._moves.status(max(clock_ms, self.clock_ms))
+
+    @property
+    def exported(self) -> bytes:
+        """The encoded ``ImportSlots`` of the group's last export, or no bytes if it has made none."""
+        return self._lock_table.moves.exported
 
     # Usage reporting for the leader. The counters used only for it are not replicated.
 
@@ -291,7 +314,8 @@ class LockMachine(BaseMachine):
         if budget.spent:
             return refused(Status.AGAIN)
         kind = batch.kinds[at]
-        if kind in (Kind.GET, Kind.CHECK, Kind.WAITERS, Kind.HISTORY) and (slot >= SLOTS or not self._owned[slot]):
+        # HISTORY is not among these kinds, because the history of a name stays behind when its slot moves.
+        if kind in (Kind.GET, Kind.CHECK, Kind.WAITERS) and not self.owns(slot):
             return refused(Status.MOVED)
         given: Options = batch.options.get(at, PLAIN_OPTIONS)
         return self._inspection.answer(
@@ -308,7 +332,7 @@ class LockMachine(BaseMachine):
         """
         known = (
             self.applied_index, self.term, self.base_ms, self.clock_ms, self.digest, self.digest_index,
-            bytes(self._owned),
+            self._lock_table.owned,
         )  # fmt: skip
         if self.level < REVOKING:
             return iter(Export(self._lock_table, (VERSION_OF_LEVEL_1, *known)))
@@ -337,7 +361,7 @@ class LockMachine(BaseMachine):
         self.applied_index, self.term, self.base_ms, self.clock_ms = head.index, head.term, head.base_ms, head.clock_ms
         self.digest, self.digest_index = head.digest, head.digest_index
         self.level, self.stamp = head.level, head.stamp
-        self._owned = bytearray(head.owned)
+        lock_table.owned = head.owned
         self._use(lock_table)
 
     def rows_digest(self) -> bytes:
@@ -355,7 +379,7 @@ class LockMachine(BaseMachine):
             "waiters": sum(tenant.waiters for tenant in lock_table.tenants.values()),
             "sessions": sum(tenant.sessions for tenant in lock_table.tenants.values()),
             "clients": sum(map(len, lock_table.clients)),
-            "slots": self._owned.count(1),
+            "slots": lock_table.owned.count(1),
         }
 
 

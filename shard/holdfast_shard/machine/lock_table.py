@@ -15,14 +15,15 @@ from collections import OrderedDict
 from itertools import islice
 from typing import Final
 
-from holdfast.protocol.frames import SDK_HELD, EventKind, QuotaShare
+from holdfast.protocol.frames import PROCESS_MARK, SDK_HELD, EventKind, QuotaShare
 from holdfast.protocol.levels import COORDINATING, DELEGATING, HARDENED, NEWEST, REVOKING, TOKENS_PER_SECOND_BITS
-from holdfast.protocol.limits import HOLDERS_PER_LOCK_MAX, SETTLE_MS_MAX
+from holdfast.protocol.limits import HOLDERS_PER_LOCK_MAX, SETTLE_MS_MAX, SLOTS
 
 from . import work
 from .account import FOUND_BUSY, LEASE_ENDED, TIMEOUT, WAIT_CANCELLED, WAIT_REFUSED, Account
 from .client_table import CLIENT_BUCKETS, ClientTable, SnapshotObserver, bucket_of
 from .lease_table import CANCELLED, EXPIRED, REFUSED, RELEASED, REMEMBERED_MAX, TIMED_OUT, LeaseTable
+from .move_records import MoveState
 from .records import NEVER_RESTORED, Restored
 from .row_table import Observer, Table
 from .rows import (
@@ -68,6 +69,9 @@ class LockTable(LeaseTable):
         the inverse of ``Session.origins``."""
         self.work = Work()
         self.restored: Restored = NEVER_RESTORED
+        self.owned = bytes(SLOTS)
+        """One byte for each slot, which is 1 if this group owns the slot."""
+        self.moves = MoveState()
         self.caller = ""
         """The caller of the operation that is being applied."""
         # The next three collections are empty between entries. Their work is postponed to the end of the entry, because
@@ -90,6 +94,18 @@ class LockTable(LeaseTable):
         """Return the time for which the group is still closed after a restore, or 0 if it is open."""
         return 0 if self.restored is NEVER_RESTORED else max(self.restored.closed_until - self.clock, 0)
 
+    def set_owned(self, slot: int, *, is_owned: bool) -> None:
+        self.owned = self.owned[:slot] + bytes([is_owned]) + self.owned[slot + 1 :]
+
+    def note_old_claimer(self, client: Client, caller: str) -> None:
+        """Record that the client's claims do not follow the slot table, with the API key id from ``caller``."""
+        key = caller.partition(PROCESS_MARK)[0].partition(" ")[0]
+        self.moves.old_claimers[client.tenant.number, client.number] = key
+
+    def forget_client(self, client: Client) -> None:
+        super().forget_client(client)
+        self.moves.old_claimers.pop((client.tenant.number, client.number), None)
+
     def wake(self, lock: Lock) -> None:
         place = (lock.tenant.number, lock.slot, lock.name)
         self.woken.pop(place, None)
@@ -106,6 +122,7 @@ class LockTable(LeaseTable):
         if self.level == HARDENED:
             for tenant in self.tenants.values():
                 tenant.account.failures = None
+                self._note_waiting_claimers(tenant)
             for sessions in self.sessions.values():
                 for lease in sessions.values():
                     self.touch_lease(lease)
@@ -122,6 +139,13 @@ class LockTable(LeaseTable):
                     self.touch_lease(lease)
                     # Level 1 did not record the change number of each loss, so use the current one.
                     lease.lost = [(lease.change, name, token, reason) for _, name, token, reason in lease.lost]
+
+    def _note_waiting_claimers(self, tenant: Tenant) -> None:
+        """Count all waiting claims as old, because level 4 has not recorded which of them follow the slot table."""
+        for _, pool in sorted(tenant.pools.items()):
+            if pool.queue is not None:
+                for waiter in pool.queue.values():
+                    self.note_old_claimer(waiter.lease.client, waiter.caller)
 
     # Quotas. Recalling delegated holds frees the quota of those that are unused.
 
@@ -307,7 +331,7 @@ class LockTable(LeaseTable):
     def _remember_request(self, hold: Hold) -> None:
         """Record the hold's request id, so that later retries of the request get NOT_HELD."""
         if self.level >= HARDENED:
-            hold.lock.tenant.request_ids.note_end(hold.request, hold.lock.name, self.clock, hold.token)
+            hold.lock.tenant.request_ids.note_end(hold.request, hold.lock.slot, hold.lock.name, self.clock, hold.token)
 
     def _note_end(self, hold: Hold, reason: int, text: str) -> None:
         lease, account = hold.lease, hold.lock.tenant.account

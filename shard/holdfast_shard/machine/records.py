@@ -51,12 +51,16 @@ class Genesis:
     quota_shares: tuple[QuotaShare, ...] = ()
     level: int = NEWEST
     """The level at which the group's log starts."""
+    stamp: int = 0
+    """The timestamp with which a group starts that is added later. Its client numbers are then above those of a cluster
+    from which this one was restored, whatever the clock of its first leader says."""
 
 
 class Restored(msgspec.Struct, array_like=True, frozen=True):
     """The limits that protect a restored group from the old cluster's later activity (level 5 and later).
 
-    Only a restore sets these values (``docs/internals/locks.md``, Restored groups). A field that is 0 has no effect.
+    A restore sets these values, and the floors move on with every slot (``docs/internals/locks.md``, Restored groups).
+    A field that is 0 has no effect.
     """
 
     closed_until: int = 0

@@ -13,7 +13,7 @@ from holdfast.protocol.limits import CLIENT_IDLE_MS, METADATA_BYTES_MAX, SLOTS, 
 
 from .account import Account
 from .name_index import NameIndex
-from .request_ids import RequestIds
+from .request_ids import RequestIds, RequestIndex
 from .timers import NEVER, Key, Timed, Timers
 from .tree import Tree
 
@@ -71,7 +71,9 @@ class Tenant(Timed):
         "waiters_per_lock", "wanted", "work",
     )  # fmt: skip
 
-    def __init__(self, number: int, stamp: int = 0, group_timers: Timers | None = None) -> None:
+    def __init__(
+        self, number: int, stamp: int = 0, group_timers: Timers | None = None, request_index: RequestIndex | None = None
+    ) -> None:
         self.number = number
         self.timers = Timers(group_timers, number)
         """The deadlines of the tenant's rows, and of the tenant itself once it is deleted."""
@@ -90,8 +92,8 @@ class Tenant(Timed):
         self.delegated: dict[DelegatedHold, None] = {}
         """The delegated holds that have not been recalled, in token order."""
         self.clients = 0
-        """The number of registered clients. When it is 0, the tenant can have nothing left but marks, because a client
-        is kept until after its holds and their lock delays have ended."""
+        """The number of registered clients. When it is 0, the tenant can have nothing left but marks and imported
+        request ids, because a client is kept until after its holds and their lock delays have ended."""
         self.seen = 0
         """For a deleted tenant, the time of its deletion or the last time that it had clients."""
         self.bucket = None
@@ -107,7 +109,7 @@ class Tenant(Timed):
         """The number of locks, waiters and sessions rejected by the quota share since the last usage report. Not
         replicated."""
         self.account = Account()
-        self.request_ids = RequestIds()
+        self.request_ids = RequestIds(number, {} if request_index is None else request_index)
         self.last_order = 0
         """The counter that numbers tree locks, waiting claims and free offers in arrival order."""
         # The remaining fields are indexes derived from the rows.

@@ -5,6 +5,7 @@ from .snapshot_format import (
     GLOBALS,
     HISTORY,
     LOCKS,
+    MOVES,
     REQUEST_IDS,
     SESSIONS,
     UNFREED,
@@ -30,7 +31,8 @@ from .snapshot_reader import read
 from .snapshot_writer import Export, canonical
 
 __all__ = [
-    "CLIENTS", "GLOBALS", "HISTORY", "LOCKS", "REQUEST_IDS", "SESSIONS", "UNFREED", "VERSION", "VERSION_OF_LEVEL_1",
+    "CLIENTS", "GLOBALS", "HISTORY", "LOCKS", "MOVES",
+    "REQUEST_IDS", "SESSIONS", "UNFREED", "VERSION", "VERSION_OF_LEVEL_1",
     "ClientRow", "Export", "GlobalsRow", "Head", "HistoryRow", "HoldRow", "LeaseRow", "LockRow", "MarkRow", "Row",
     "SessionRow", "TenantRow", "UnfreedRow", "WaiterRow", "canonical", "check_level", "check_version", "read",
 ]  # fmt: skip

@@ -1,8 +1,9 @@
 """The format of a lock table's snapshot.
 
 A snapshot contains the globals, the items still to be freed, 256 buckets of clients with their sessions, 4,096 slots,
-the claim pools, and each tenant's history and request ids. Chunks are split by size, because a hash tag can put any
-number of names in one slot and a client can have any number of sessions. Plain leases are written with their lock.
+the claim pools, each tenant's history and request ids, and the state of moves (``MoveState``) unless that is empty.
+Chunks are split by size, because a hash tag can put any number of names in one slot and a client can have any number of
+sessions. Plain leases are written with their lock.
 """
 
 from __future__ import annotations
@@ -25,7 +26,7 @@ from .work import Span, Task
 VERSION: Final = 4
 VERSION_OF_LEVEL_1: Final = 3
 
-GLOBALS, CLIENTS, LOCKS, SESSIONS, HISTORY, REQUEST_IDS, UNFREED = 0, 1, 2, 3, 4, 5, 6
+GLOBALS, CLIENTS, LOCKS, SESSIONS, HISTORY, REQUEST_IDS, UNFREED, MOVES = 0, 1, 2, 3, 4, 5, 6, 7
 """The kinds of chunk."""
 
 

@@ -12,6 +12,7 @@ from holdfast.protocol.frames import SDK_HELD, UNREADABLE, decoder
 
 from .account import EndedHold
 from .lock_table import LockTable
+from .move_records import MoveState
 from .request_ids import PastRequest
 from .rows import (
     CACHE,
@@ -35,6 +36,7 @@ from .snapshot_format import (
     GLOBALS,
     HISTORY,
     LOCKS,
+    MOVES,
     REQUEST_IDS,
     SESSIONS,
     UNFREED,
@@ -63,6 +65,7 @@ _decode_sessions = decoder(list[SessionRow])
 _decode_locks = decoder(list[LockRow])
 _decode_unfreed = decoder(list[tuple[int, UnfreedRow]])
 _decode_history = decoder(list[HistoryRow])
+_decode_moves = decoder(MoveState)
 _decode_request_ids = decoder(list[PastRequest])
 
 
@@ -89,6 +92,7 @@ class _Import:
         self._sessions: list[SessionRow] = []
         self._history: dict[int, list[EndedHold]] = {}
         self._request_ids: dict[int, list[PastRequest]] = {}
+        self._moves = MoveState()
         self._unfreed: dict[int, UnfreedRow] = {}
         """The items still to be freed, by their position in the freeing order."""
         self._unfreed_keys: set[tuple[int, int, int, int]] = set()
@@ -120,6 +124,8 @@ class _Import:
                 self._history[number] = [self._ended_hold(row) for row in _decode_history(rows)]
             elif kind == REQUEST_IDS:
                 self._request_ids[number] = _decode_request_ids(rows)
+            elif kind == MOVES:
+                self._moves = _decode_moves(rows)
             else:
                 raise ValueError(f"the snapshot has a chunk of unknown kind {kind}")
             yield
@@ -179,7 +185,7 @@ class _Import:
     def _globals(self, row: GlobalsRow) -> None:
         lock_table = self._lock_table = LockTable(row.clock, row.head.level, row.head.stamp)
         lock_table.served, lock_table.lifted_ms = row.head.served, row.head.lifted_ms
-        lock_table.restored = row.head.restored
+        lock_table.restored, lock_table.moves = row.head.restored, self._moves
         for saved in row.tenants:
             tenant = lock_table.tenant(saved.quota_share.tenant)
             tenant.allot(saved.quota_share)

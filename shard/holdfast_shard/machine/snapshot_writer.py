@@ -13,12 +13,14 @@ from operator import attrgetter
 from typing import Any, Final
 
 import msgspec
+from msgspec.structs import replace
 
 from holdfast.protocol.frames import SDK_HELD, encode
 from holdfast.protocol.levels import COORDINATING, HARDENED, REVOKING
 
 from .client_table import bucket_of
 from .lock_table import LockTable
+from .move_records import MoveState
 from .records import NEVER_RESTORED
 from .request_ids import PastRequest
 from .rows import (
@@ -38,6 +40,7 @@ from .snapshot_format import (
     GLOBALS,
     HISTORY,
     LOCKS,
+    MOVES,
     REQUEST_IDS,
     SESSIONS,
     UNFREED,
@@ -124,6 +127,7 @@ class Export:
         else:
             row = (*row, _unfreed_rows(lock_table))
         self._chunks.ready.append(encode((GLOBALS, 0, row)))
+        self._chunks.ready.extend(encode((MOVES, 0, state)) for state in _move_rows(lock_table))
         self._history = _history_rows(lock_table)
         self._request_ids = _request_id_rows(lock_table)
         lock_table.snapshot_observer = self
@@ -249,6 +253,11 @@ def _request_id_rows(lock_table: LockTable) -> list[tuple[int, list[PastRequest]
     return [(number, records) for number, records in rows if records]
 
 
+def _move_rows(lock_table: LockTable) -> list[MoveState]:
+    state = lock_table.moves
+    return [] if state == MoveState() else [replace(state, old_claimers=dict(sorted(state.old_claimers.items())))]
+
+
 def _deferred_rows(lock_table: LockTable) -> list[_Fields]:
     return [(number, list(tasks.items())) for number, tasks in lock_table.work.deferred.items()]
 
@@ -358,6 +367,7 @@ def canonical(lock_table: LockTable) -> Iterator[bytes]:
     if lock_table.restored != NEVER_RESTORED:
         yield encode(lock_table.restored)
     yield from map(encode, _deferred_rows(lock_table))
+    yield from (encode([state, lock_table.owned]) for state in _move_rows(lock_table))
     for bucket in lock_table.clients:
         for _, client in sorted(bucket.items()):
             yield encode(_client_row(client, sorted(client.answers.items())))

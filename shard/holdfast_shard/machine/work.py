@@ -27,11 +27,13 @@ SERVE: Final = 2
 """The task that grants a free lock to the oldest claim that waits for it."""
 RECALL: Final = 3
 """The task that recalls a tenant's delegated holds."""
+END_CLAIMS: Final = 4
+"""The task that cancels a tenant's waiting claims that do not follow the slot table, up to an arrival number."""
 
 Task = tuple[int, int, str]
 """A deferred task: (kind, slot, name). It refers to its row by name, so it is harmless if the row has been removed."""
 Span = tuple[int, int]
-"""The range of tree lock arrival numbers that a sweep examines."""
+"""The range of arrival numbers that a task examines."""
 EVERYTHING: Final = (0, NONE)
 
 
@@ -64,6 +66,10 @@ class Work:
 
     def is_deferred(self, tenant: int, task: Task) -> bool:
         return tenant in self.deferred and task in self.deferred[tenant]
+
+    def slots_with_tasks(self) -> set[int]:
+        """Return the slots in which a deferred task may still grant a lock."""
+        return {slot for tasks in self.deferred.values() for _, slot, name in tasks if name}
 
     def strain(self, tenant: Tenant) -> None:
         """Make the tenant's remaining operations in this log entry take the slow path, which checks deadlines and the

@@ -177,7 +177,8 @@ class Watches:
             view: LockView | None = None
             for watch in self._watching(tenant, name):
                 self._due[watch] = None
-                if not listens(watch.caller):
+                # If the name has moved since it changed, only its new group knows its state.
+                if not listens(watch.caller) or not self._machine.owns(slot):
                     watch.fresh = True
                 else:
                     view = view or self._machine.view(tenant, slot, name, budget)

@@ -16,6 +16,8 @@ from holdfast.protocol.errors import InvalidName
 from holdfast.protocol.frames import (
     BY_HOLDER,
     EACH_CALLER,
+    FOLLOWS_TABLE,
+    FOLLOWS_TABLE_UNHELD,
     FOR_OTHER,
     GONE,
     LEFT,
@@ -48,7 +50,7 @@ from holdfast.protocol.limits import (
     TTL_MS_MIN,
     WAIT_MS_MAX,
 )
-from holdfast.protocol.names import check_name, slot_of
+from holdfast.protocol.names import check_name, slot_of, tag_of
 from holdfast_shard.machine import Control, Genesis
 from tests.shard.machine.reference_book import Book
 from tests.shard.machine.reference_rows import Allotted, Client, Hold, Lease, Mark, Name, Waiter
@@ -196,7 +198,9 @@ class Reference(Book):
             return INVALID
         named = asked.kind not in (Kind.OPEN, Kind.KEEPALIVE, Kind.CANCEL, Kind.END, Kind.CLAIM, Kind.SEAL)
         if named and not self.owns((client.tenant, asked.name)):
-            return (Status.MOVED, 0, 0, None)
+            if self.level >= 5:
+                client.answers[asked.seq] = ASK_AGAIN
+            return ASK_AGAIN
         answer = operation(client, asked)
         client.answers[asked.seq] = answer
         self.diaries[client.tenant].writes += 1
@@ -558,10 +562,13 @@ class Reference(Book):
         if wrong is not None:
             return wrong
         names = [(tenant, name) for name in options.cursor.split("\n")] if options.cursor else []
-        if not all(good_name(name[1]) and name[1].startswith(asked.name) and self.owns(name) for name in names):
+        if not all(good_name(name[1]) and name[1].startswith(asked.name) for name in names):
             return INVALID
         if not names and not (good_name(asked.name) and asked.name[-1] in "/:"):
             return INVALID
+        tagged = [(tenant, asked.name)] if self.level >= 5 and tag_of(asked.name) != asked.name else []
+        if not all(map(self.owns, names or tagged)):
+            return ASK_AGAIN if self.level >= 5 and asked.token >= FOLLOWS_TABLE else INVALID
         self.serve()
         offered = [name for name in self.free_names() if name[0] == tenant and self.matches(asked.name, name)]
         name = next(filter(self.is_free, names or offered), None)
@@ -733,6 +740,8 @@ class Reference(Book):
         return (Status.OK, first, asked.ttl, hold.last_token)
 
     def _is_believed(self, asked: Asked) -> bool:
+        if self.level >= 5 and (asked.kind, asked.token) == (Kind.CLAIM, FOLLOWS_TABLE_UNHELD):
+            return False
         return (self.level >= 2 and asked.token == SDK_HELD) or (self.level >= 3 and asked.token > SDK_HELD)
 
     def _queue(self, name: Name, client: Client, session: Lease | None, asked: Asked, wait: int) -> Answer:

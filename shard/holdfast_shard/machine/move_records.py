@@ -1,0 +1,158 @@
+"""The steps by which slots move between lock groups, and the state that a group keeps about them (level 5 and later).
+
+Each step is the ``change`` of a MOVE operation of tenant 0. Steps may be repeated or arrive late: a group ignores one
+unless its move number is above that of the group's last export or import (``docs/internals/locks.md``, Moving slots).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Annotated, Final, Literal
+
+from msgspec import Meta, Struct
+
+from holdfast.protocol.frames import MarkKind, decoder
+from holdfast.protocol.levels import STAMP_MAX
+from holdfast.protocol.limits import MARK_TTL_MS_MAX, MOVE_PAUSE_MS_MAX, MOVE_SLOTS_MAX, REQUEST_ID_MS, SLOTS, TOKEN_MAX
+
+MoveNumber = Annotated[int, Meta(ge=1, lt=1 << 62)]
+TenantNumber = Annotated[int, Meta(ge=1)]
+Token = Annotated[int, Meta(ge=0, le=TOKEN_MAX)]
+Slot = Annotated[int, Meta(ge=0, lt=SLOTS)]
+Slots = Annotated[tuple[Slot, ...], Meta(max_length=MOVE_SLOTS_MAX)]
+
+Obstacle = Literal["pinned", "too_large", "old_claims", "closed", "no_room"]
+"""The reason why a slot has stayed in its group. ``no_room`` means only that other slots have filled this move."""
+
+
+class _Tagged(Struct, array_like=True, frozen=True, gc=False, forbid_unknown_fields=True):
+    pass
+
+
+class MovedCounter(_Tagged, frozen=True, tag=0):
+    """The latest fencing token that the source has issued to a tenant or reserved for its delegated holds."""
+
+    tenant: TenantNumber
+    last_token: Token
+
+
+class MovedMark(_Tagged, frozen=True, tag=1):
+    tenant: TenantNumber
+    slot: Slot
+    name: str
+    kind: Annotated[int, Meta(ge=0, le=int(MarkKind.OFFER))]
+    value: Token
+    remaining_ms: Annotated[int, Meta(ge=0, le=MARK_TTL_MS_MAX)]
+    """The time until the mark expires, or 0 if it never does."""
+
+
+class MovedRequest(_Tagged, frozen=True, tag=2):
+    """The record of a request id (``PastRequest``), with its age instead of a time on the source's clock."""
+
+    tenant: TenantNumber
+    slot: Slot
+    key: bytes
+    age_ms: Annotated[int, Meta(ge=0, lt=REQUEST_ID_MS)]
+    is_steal: bool
+    has_robbed: bool
+    token: Token
+    status: Annotated[int, Meta(ge=0, le=255)] | None
+
+
+MovedRow = MovedCounter | MovedMark | MovedRequest
+
+
+class PauseSlots(_Tagged, frozen=True, tag="pause"):
+    """The step in which the source stops accepting acquires in these slots, so that they become quiet."""
+
+    move: MoveNumber
+    slots: Slots
+    pause_ms: Annotated[int, Meta(ge=0, le=MOVE_PAUSE_MS_MAX)]
+    end_old_claims: bool = False
+    """Whether to go on although clients of release 0.4.0 have made claims."""
+
+
+class ExportSlots(_Tagged, frozen=True, tag="export"):
+    """The step in which the source ends the pause and gives up those of these slots that are quiet."""
+
+    move: MoveNumber
+    slots: Slots
+    end_old_claims: bool = False
+
+
+class ImportSlots(_Tagged, frozen=True, tag="import"):
+    """The step in which the target takes the slots. The source builds this step, which is its export."""
+
+    move: MoveNumber
+    slots: Slots
+    rows: tuple[MovedRow, ...]
+    """The state of the slots. A tenant's offers are in the order in which claims get them."""
+    stamp: Annotated[int, Meta(ge=0, le=STAMP_MAX)] = 0
+    """The timestamp of the export, or 0 if the source has none. It also lifts the counters that ``rows`` omits."""
+    gate_floor: Token = 0
+    window_floor: Token = 0
+    """The source's floors, if the cluster has been restored (``Restored``)."""
+
+
+class EndOldClaims(_Tagged, frozen=True, tag="end_old_claims"):
+    """The step in which the source cancels the waiting claims of release 0.4.0, after the slot table has changed.
+
+    It takes effect once, and only if ``move`` is the group's ``MoveStatus.claims_to_end``.
+    """
+
+    move: MoveNumber
+
+
+MoveStep = PauseSlots | ExportSlots | ImportSlots | EndOldClaims
+
+
+class MoveResult(Struct, array_like=True, frozen=True):
+    """The outcome of a group's last export or import."""
+
+    move: int = 0
+    slots: tuple[int, ...] = ()
+    """The slots that the group has given up or taken."""
+    held: dict[int, int] = {}
+    """The quota of held locks that has moved with the slots, by tenant."""
+    stayed: dict[int, Obstacle] = {}
+    """The slots that an export has left in the group."""
+
+
+class Pause(Struct, array_like=True, frozen=True):
+    move: int = 0
+    slots: tuple[int, ...] = ()
+    until: int = 0
+    """The end of the pause on the group clock."""
+
+
+class MoveState(Struct):
+    """A group's replicated state about moves. The defaults describe a group that has never taken part in one."""
+
+    last: MoveResult = MoveResult()
+    pause: Pause = Pause()
+    exported: bytes = b""
+    """The encoded :class:`ImportSlots` of the group's last export. It is kept until the next export."""
+    claims_to_end: int = 0
+    old_claimers: dict[tuple[int, int], str] = {}
+    """The API key id of each registered client whose claims do not follow the slot table, by (tenant, client)."""
+
+
+class MoveStatus(Struct, frozen=True):
+    """The facts about a group that the controller needs to choose the next step of a move."""
+
+    last: MoveResult = MoveResult()
+    paused: int = 0
+    """The move whose pause the group has applied, until its export. Otherwise 0."""
+    pause_left_ms: int = 0
+    busy: int = 0
+    """The number of paused slots that are not quiet yet."""
+    closed_ms: int = 0
+    """The time for which the group is still closed after a restore. It exports nothing in that time."""
+    old_claims: tuple[tuple[int, str], ...] = ()
+    """The (tenant, API key id) of some clients whose claims keep the group from exporting. The id may be empty."""
+    claims_to_end: int = 0
+    """The move for which the group awaits :class:`EndOldClaims`, or 0."""
+
+
+decode_move_step: Callable[[bytes], MoveStep] = decoder(MoveStep)  # type: ignore[arg-type]  # msgspec accepts unions
+decode_import: Final = decoder(ImportSlots)
