@@ -11,7 +11,7 @@ import yaml
 
 from holdfast_shard.backup.file import Backup
 from holdfast_shard.backup.restore import Restore
-from tests.shard.backup.history import TAKEN_MS, History
+from tests.shard.backup.history import History
 from tests.support import kubectl
 
 from .examples import blocks
@@ -144,9 +144,9 @@ def test_docker_form_starts_over_after_a_failure_but_keeps_used_data(root):
 
 
 def test_docker_form_keeps_restored_directories_even_without_the_formation_file(root):
-    cluster = root / "cluster"
+    cluster, now_ms = root / "cluster", 1_850_000_000_000
     with Backup(History().back_up(root / "backup")) as backup:
-        made = Restore(backup, ["127.0.0.1:7001"], replicas=1, closed_ms=0, rerun_windows=False, now_ms=TAKEN_MS)
+        made = Restore(backup, ["127.0.0.1:7001"], replicas=1, closed_ms=0, rerun_windows=False, now_ms=now_ms)
         formation = made.write(cluster)
     command, files = [INFRA / "docker" / "form.sh", cluster, root], set((cluster / "node-1").iterdir())
     assert run(root, *command).returncode == 0
