@@ -18,7 +18,7 @@ from holdfast._util.extensions import is_extension
 from holdfast.protocol.addresses import join_address
 from holdfast.protocol.frames import decode_events, encode
 from holdfast.protocol.limits import META_SILENCE_S, TRACES_PER_SECOND
-from holdfast.protocol.messages import Beat, GroupRole, MetaDelta, MetaRecord, Msg
+from holdfast.protocol.messages import Beat, GroupRole, MetaDelta, MetaRecord, Msg, SlotTable
 from holdfast.protocol.signing import signing_key
 from holdfast.protocol.tls import Certificates, TlsFiles, watch_certificates
 from holdfast.servers.connections import Acceptor
@@ -33,7 +33,7 @@ from .admission.priority import PriorityBudgets
 from .admission.sharing import Sharing
 from .console.service import Console
 from .deadlocks.detector import CURRENT_TEXT, DETECTED_TEXT, Deadlocks
-from .dispatch.groups import Groups
+from .dispatch.groups import Groups, owners_of
 from .dispatch.nodes import NodeConnections
 from .dispatch.records import Outcome
 from .dispatch.seeker import Seeker
@@ -115,6 +115,8 @@ class Router:
             self.directory.quotas, lambda: len(self._groups.of_locks), self._loop.time, self._loop.call_later
         )
         self._table_version = 0
+        self._owners: set[int] = set()
+        """The groups that have slots in that version of the table."""
         self._acceptor: Acceptor | None = None
         self._stopping = asyncio.Event()
         self.address = ""
@@ -174,6 +176,7 @@ class Router:
             table=lambda: self.directory.record.table if self.directory.record is not None else None,
             roles=self._groups.roles,
             longest_ttl_ms=lambda tenant: self.directory.quotas[tenant].ttl_ms,
+            formed_groups=max(record.group for record in formation.groups),
         )
         self._console = Console(
             formation.secret, self.operations, self.directory, self._status, limiter=self.limiter, tracer=self.tracer,
@@ -403,9 +406,16 @@ class Router:
         self._node_connections.keep({node.node: node.address for node in record.nodes}, record.version)
         self._groups.add(group.group for group in record.groups)
         if record.table.version != self._table_version:
-            self._table_version = record.table.version
-            self._requests.follow(record.table)
-            self._listener.broadcast(Msg.TABLE, encode(record.table))
+            self._follow_table(record.table)
+
+    def _follow_table(self, table: SlotTable) -> None:
+        before, self._owners = self._owners, set(owners_of(table))
+        self._table_version = table.version
+        self._requests.follow(table)
+        self._listener.broadcast(Msg.TABLE, encode(table))
+        # An SDK ignores the role of a group that is not in its table, and needs the group's level for marks.
+        if new := [role for role in self._groups.roles() if role.group in self._owners - before]:
+            self._listener.broadcast(Msg.ROLES, encode(new))
 
     def _on_beat(self, beat: Beat) -> None:
         self.directory.beat(beat)

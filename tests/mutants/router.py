@@ -6,9 +6,10 @@ from math import inf
 
 import msgspec
 
-from holdfast.protocol.errors import Code
+from holdfast.protocol.errors import Code, Moved
 from holdfast.protocol.frames import Event, decode_answers, decode_events
 from holdfast.protocol.messages import GroupRole, Refusal
+from holdfast.protocol.names import slot_of
 from holdfast_router import process
 from holdfast_router.dispatch.group import Breaker, GroupDispatch, ResendBudget
 from holdfast_router.dispatch.queues import (
@@ -160,13 +161,10 @@ _POP, _PUSH, _SEND = FairQueue.pop, FairQueue.push, GroupDispatch._send
 # Tenants and groups.
 
 
-def _slots_of_any_group(self: RequestChecker, tenant: int, group: int, kinds: bytes, names: list[str]) -> bytes:
-    """Accept a name's slot regardless of which group owns it."""
-    wanted, self._groups = self._groups, [group.to_bytes(2, "little")] * len(self._groups)
-    try:
-        return _SLOTS(self, tenant, group, kinds, names)
-    finally:
-        self._groups = wanted
+def _checks_owners(self: RequestChecker, tenant: int, kinds: bytes, names: list[str]) -> bytes:
+    if len({self._groups[slot_of(tenant, name)] for name in names if name}) > 1:
+        raise Moved("the names of this batch belong to several groups")
+    return _SLOTS(self, tenant, kinds, names)
 
 
 def _of_nobody(body: bytes) -> list[Event]:
@@ -264,8 +262,8 @@ MUTANTS = (
         (_DISPATCH,),
     ),
     Mutant(
-        "a name carried to the wrong group", Promise.APART, patch(RequestChecker, "_slots", _slots_of_any_group),
-        (_REQUEST_CHECKER,),
+        "a name that has moved fails its whole batch", Promise.FULL_TIME,
+        patch(RequestChecker, "_slots", _checks_owners), (_REQUEST_CHECKER,),
     ),
     Mutant(
         "a write hidden among reads", Promise.FRESH_READS,

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+from typing import Any
+
+from holdfast_router.operations import session_parts
 from holdfast_router.operations.session_parts import Parts, Survey
 
 from .mutant import Mutant, Promise, Selection, patch
@@ -18,11 +21,37 @@ def _trusts_the_notes(self: Survey, group: int, known: dict[int, int] | None) ->
     return note.holds or (known is not None and known.get(group, 0) != note.change)
 
 
-async def _opens_unchecked(self: Parts, group: int) -> Survey:
+async def _opens_unchecked(self: Parts, groups: object) -> Survey:
     return await self.survey()
 
 
+async def _introduces_nothing(self: Parts, group: int, survey: Survey) -> None:
+    pass
+
+
+def _formed_like_the_table(self: Parts, core: Any, key: Any, leaders: Any, formed_groups: int = 0) -> None:
+    _INIT(self, core, key, leaders)
+
+
+_INIT = Parts.__init__
+
 MUTANTS = (
+    Mutant(
+        "a session uses a new group of which its other parts know nothing", Promise.ONE_HOLDER,
+        patch(Parts, "_introduce", _introduces_nothing), _OUTAGES,
+    ),
+    Mutant(
+        "a keepalive takes the session's groups from the slot table", Promise.ONE_HOLDER,
+        patch(session_parts, "_noted_in_keepalive", lambda answer: 0), _OUTAGES,
+    ),
+    Mutant(
+        "a new group ends the sessions of earlier releases", Promise.FULL_TIME,
+        patch(Parts, "__init__", _formed_like_the_table), _OUTAGES,
+    ),
+    Mutant(
+        "a session outlives a later part that held a lock", Promise.TOLD,
+        patch(Parts, "is_noted", lambda self, group: self.key.has_notes), _OUTAGES,
+    ),
     Mutant(
         "a session's lock is not noted in its other parts", Promise.ONE_HOLDER,
         patch(Parts, "announce", _announces_nothing), _OUTAGES,

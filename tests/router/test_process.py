@@ -71,18 +71,27 @@ async def test_hello_with_unknown_key_wrong_version_or_wrong_role_is_rejected(se
         await caller.closed.wait()
 
 
+async def test_name_of_another_group_does_not_fail_the_rest_of_its_batch(service: Service) -> None:
+    sdk = Sdk()
+    await sdk.open(service)
+    group = sdk.group_of("stays")
+    client = await sdk.register(group)
+    other = next(name for name in map(str, range(100)) if sdk.group_of(name) != group)
+    batch = section(client, 1, [Op(Kind.RELEASE, 1, other), Op(Kind.RELEASE, 2, "stays")])
+    assert (await sdk.answers(group, batch)).statuses == bytes([Status.MOVED, Status.NOT_HELD])
+    sdk.connection.abort()
+
+
 async def test_invalid_requests_are_rejected_without_closing_connection(service: Service) -> None:
     sdk = Sdk()
     await sdk.open(service)
     group = sdk.group_of("a")
     client = await sdk.register(group)
     many = section(client, 1, [Op(Kind.ACQUIRE, n + 1, "a") for n in range(OPERATIONS_PER_BATCH_MAX + 1)])
-    other = next(name for name in map(str, range(100)) if sdk.group_of(name) != group)
     wrong: list[tuple[int, OperationBatch | bytes, int, Code]] = [
         (group, b"\xc0", Msg.OPS, Code.BAD_MESSAGE),
         (group, os.urandom(0) + encode([1, 2]), Msg.OPS, Code.BAD_MESSAGE),
         (group, many, Msg.OPS, Code.TOO_LARGE),
-        (group, section(client, 1, [Op(Kind.ACQUIRE, 1, other)]), Msg.OPS, Code.MOVED),
         (group, section(client, 1, [Op(Kind.ALLOT, 1, "a")]), Msg.OPS, Code.BAD_MESSAGE),
         (group, section(client, 1, [Op(Kind.ACQUIRE, 1, "a")]), Msg.READ, Code.BAD_MESSAGE),
         (0, section(client, 1, [Op(Kind.KEEPALIVE, 1)]), Msg.OPS, Code.NO_SUCH_GROUP),

@@ -8,10 +8,12 @@ the router that sent the first attempt has crashed.
 from __future__ import annotations
 
 import asyncio
+import heapq
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from contextlib import asynccontextmanager
 from functools import partial
+from itertools import islice
 from typing import Final, TypeVar
 
 from msgspec.structs import replace
@@ -42,6 +44,7 @@ from holdfast.protocol.changes import Note
 from holdfast.protocol.errors import (
     HoldfastError,
     InvalidArgument,
+    Moved,
     NotFound,
     OutcomeUnknown,
     Rejected,
@@ -70,11 +73,13 @@ from holdfast.protocol.process_info import unpack_process
 from holdfast.protocol.tenants import Principal, Tenant
 
 from ..admission.limiter import AdminLimiter
-from ..meta.client import NO_SLOT, InternalClient, MetadataClient, detail_of
+from ..meta.client import NO_SLOT, InternalClient, MetadataClient, Place, detail_of, has_left, read_lock
 from .ordering import ordered_locks, ordered_sessions
 
 ASK_S: Final = 5.0
 CONTENDED_S: Final = 2.0
+EARLIER_GROUP_S: Final = 1.0
+"""The timeout for reading past holds from a group that may have had a name before."""
 
 T = TypeVar("T")
 
@@ -93,7 +98,7 @@ class LockAdmin:
         metadata: MetadataClient,
         state_before: StateBefore,
         groups: Callable[[], list[int]],
-        place: Callable[[int, str], tuple[int, int]],
+        place: Place,
         scans: AdminLimiter,
     ) -> None:
         self._scans = scans
@@ -130,26 +135,45 @@ class LockAdmin:
 
     async def lock(self, tenant: Tenant, request: ShowLock) -> LockDetail:
         check_name(request.name)
-        group, slot = self._place(tenant.number, request.name)
-        answers = await self._internal.ask(group, tenant.number, Kind.GET, wait_s=ASK_S, slot=slot, name=request.name)
+        answers = await read_lock(self._internal, self._place, tenant.number, request.name, Kind.GET, wait_s=ASK_S)
         return _lock(detail_of(answers, LockView), tenant)
 
-    async def history(self, tenant: Tenant, request: ShowHistory, *, charged: bool) -> LockHistory:
+    async def history(self, tenant: Tenant, request: ShowHistory, *, charged: bool, has_moves: bool) -> LockHistory:
+        """Return a lock with its waiters and past holds.
+
+        Past holds stay in the group that granted them. If slots may have moved, every group is therefore asked, but
+        only the name's present group must respond.
+        """
         check_name(request.name)
-        group, slot = self._place(tenant.number, request.name)
-        ask = partial(self._internal.ask, group, tenant.number, wait_s=ASK_S, slot=slot, name=request.name)
-        # The three reads are sent together, so that they normally see the same state of the group.
-        lock, waiters, past = await asyncio.gather(
-            ask(Kind.GET),
-            ask(Kind.WAITERS, charged=charged),
-            ask(Kind.HISTORY, options=Options(limit=request.limit), charged=charged),
+        owner, slot = self._place(tenant.number, request.name)
+        read = partial(read_lock, self._internal, self._place, tenant.number, request.name, wait_s=ASK_S)
+
+        async def past_in(group: int) -> list[PastHold]:
+            try:
+                answers = await self._internal.ask(
+                    group, tenant.number, Kind.HISTORY, wait_s=ASK_S if group == owner else EARLIER_GROUP_S, slot=slot,
+                    name=request.name, options=Options(limit=request.limit), charged=charged,
+                )  # fmt: skip
+                return detail_of(answers, list[PastHold])
+            except HoldfastError:
+                if group == owner:
+                    raise
+                return []
+
+        # The reads are sent together, so that they normally see the same state of the group.
+        lock, waiters, parts = await asyncio.gather(
+            read(Kind.GET),
+            read(Kind.WAITERS, charged=charged),
+            asyncio.gather(*map(past_in, self._groups() if has_moves else [owner])),
         )
+        # No hold outlasts a move, and tokens rise across it, so they order the holds of different groups.
+        past = heapq.merge(*parts, key=lambda hold: -hold.token)
         return LockHistory(
             tenant.id,
             int(time.time() * 1000),
             _lock(detail_of(lock, LockView), tenant),
             [_waiter(view, tenant) for view in detail_of(waiters, list[WaiterView])],
-            [_past(hold, tenant) for hold in detail_of(past, list[PastHold])[: request.limit]],
+            [_past(hold, tenant) for hold in islice(past, request.limit)],
         )
 
     async def contended(self, tenant: Tenant, request: ListContended, *, charged: bool) -> ContendedList:
@@ -239,12 +263,8 @@ class LockAdmin:
             "now": "yes" if request.now else "",
         }  # fmt: skip
         note = Note(tenant.number, "lock.break", request.name, detail)
-        async with self._audited(principal, address, note, number) as (group, slot, client):
-            options = Options(reason=request.reason, now=request.now)
-            status = await self._do(
-                group, tenant.number, client, Kind.FORCE, options, slot, request.name, request.token
-            )
-            if status == Status.NOT_HELD:
+        async with self._audited(principal, address, note, number) as do:
+            if await do(Kind.FORCE, Options(reason=request.reason, now=request.now), request.token) == Status.NOT_HELD:
                 raise NotFound(f"lock {request.name!r} is not held{' under that token' if request.token else ''}")
         return Done(request.name)
 
@@ -256,25 +276,25 @@ class LockAdmin:
         check_name(request.name)
         _check_reason(request.reason)
         note = Note(tenant.number, "lock.unmark", request.name, {"reason": request.reason})
-        async with self._audited(principal, address, note, number) as (group, slot, client):
-            if await self._do(group, tenant.number, client, Kind.UNMARK, Options(), slot, request.name) != Status.OK:
+        async with self._audited(principal, address, note, number) as do:
+            if await do(Kind.UNMARK, Options(), 0) != Status.OK:
                 raise NotFound(f"lock {request.name!r} has no marks")
         return Done(request.name)
 
     @asynccontextmanager
     async def _audited(
         self, principal: Principal, address: str, note: Note, number: bytes
-    ) -> AsyncIterator[tuple[int, int, int]]:
+    ) -> AsyncIterator[Callable[[Kind, Options, int], Awaitable[int]]]:
         """Record an action on one lock name in the audit log before the block runs, and its outcome afterwards.
 
-        Yields the group, the slot and the client number that the action must use.
+        Yields a function that executes the action, given its kind, options and token, and returns its status.
         """
-        group, slot = self._place(note.tenant, note.target)
+        group, _ = self._place(note.tenant, note.target)
         mine = {group: await self._register(group, note.tenant)}
         note = replace(note, before=await self._state_before.lock(note.tenant, note.target), under=mine)
         under, ended = await self._metadata.note_once(principal, address, note, number)
         try:
-            yield group, slot, under.get(group, mine[group])
+            yield partial(self._do_on_name, note, under, is_first=under == mine)
         except HoldfastError as error:
             ended(str(error))
             raise
@@ -282,6 +302,29 @@ class LockAdmin:
             ended("unknown")
             raise
         ended("done")
+
+    async def _do_on_name(
+        self, note: Note, under: dict[int, int], kind: Kind, options: Options, token: int, *, is_first: bool
+    ) -> int:
+        """Execute an action as the client in ``under``, which the first attempt of the request has registered.
+
+        Only that attempt follows the name to another group. The new group could not recognize a retry as a duplicate.
+        """
+        tenant, name = note.tenant, note.target
+        owner, _ = self._place(tenant, name)
+        group = owner if owner in under else min(under)
+        client = under[group]
+        while True:
+            try:
+                return await self._do(group, tenant, client, kind, options, name, token)
+            except Moved:
+                if not is_first:
+                    raise OutcomeUnknown(
+                        "the name has moved to another group since the first attempt of this request, whose outcome is "
+                        "unknown: check the lock, then send a new request"
+                    ) from None
+            group, _ = self._place(tenant, name)
+            client = await self._register(group, tenant)
 
     async def end_session(
         self, principal: Principal, address: str, tenant: Tenant, request: EndSession, number: bytes
@@ -359,13 +402,14 @@ class LockAdmin:
         client: int,
         kind: Kind,
         options: Options,
-        slot: int = NO_SLOT,
         name: str = "",
         token: int = 0,
     ) -> int:
         answers = await self._internal.ask(
-            group, tenant, kind, wait_s=ASK_S, slot=slot, client=client, name=name, token=token, options=options
-        )
+            group, tenant, kind, wait_s=ASK_S, slot=self._place(tenant, name)[1] if name else NO_SLOT, client=client,
+            name=name, token=token, options=options,
+            has_moved=lambda: bool(name) and has_left(self._place, tenant, name, group),
+        )  # fmt: skip
         status = answers.statuses[0]
         if status == Status.UNREGISTERED:
             raise OutcomeUnknown(
@@ -487,17 +531,14 @@ class StateBefore:
     read, the result contains the reason instead.
     """
 
-    def __init__(
-        self, internal: InternalClient, groups: Callable[[], list[int]], place: Callable[[int, str], tuple[int, int]]
-    ) -> None:
+    def __init__(self, internal: InternalClient, groups: Callable[[], list[int]], place: Place) -> None:
         self._internal = internal
         self._groups = groups
         self._place = place
 
     async def lock(self, tenant: int, name: str) -> State:
         try:
-            group, slot = self._place(tenant, name)
-            answers = await self._internal.ask(group, tenant, Kind.GET, wait_s=STATE_WAIT_S, slot=slot, name=name)
+            answers = await read_lock(self._internal, self._place, tenant, name, Kind.GET, wait_s=STATE_WAIT_S)
             view = detail_of(answers, LockView)
         except HoldfastError as error:
             return _unseen(error)

@@ -231,7 +231,9 @@ class Administration:
         check_permission(call.principal, KeyRole.READ, request.name)
         _limit(request.limit, HISTORY_MAX)
         self._usage_admin.check_level("history")
-        return await self._lock_admin.history(tenant, request, charged=call.principal.tenant != OPERATOR)
+        return await self._lock_admin.history(
+            tenant, request, charged=call.principal.tenant != OPERATOR, has_moves=self._directory.has_moves
+        )
 
     async def _contended(self, request: asked.ListContended, call: _Call) -> asked.ContendedList:
         tenant = self._holder(request.tenant, call)

@@ -7,6 +7,7 @@ import logging
 import time
 from collections import defaultdict
 from collections.abc import Callable, Iterable
+from functools import partial
 from hashlib import blake2b
 from typing import Final
 
@@ -28,7 +29,7 @@ from holdfast.protocol.permissions import check_permission, check_tenant
 from holdfast.protocol.process_info import unpack_process
 from holdfast.protocol.tenants import KeyRole
 
-from ..meta.client import InternalClient, detail_of
+from ..meta.client import InternalClient, detail_of, read_lock
 from ..meta.directory import Directory
 from ..peers import Notice, Peers, Query
 from .graph import Cycle, LockState, deadlocks, suspects
@@ -190,19 +191,13 @@ class Deadlocks:
         """Read the locks, and the head of the queue for those in ``queued``. Omit locks that cannot be read."""
         found: dict[str, LockState] = {}
         lists_waiters = {role.group for role in self._roles() if role.level >= COORDINATING}
+        ask = partial(read_lock, self._internal, self._directory.place, tenant, wait_s=READ_S, charged=True)
 
         async def read(name: str) -> None:
             try:
-                group, slot = self._directory.place(tenant, name)
-                answers = await self._internal.ask(
-                    group, tenant, Kind.GET, wait_s=READ_S, slot=slot, name=name, charged=True
-                )
-                view, queue = detail_of(answers, LockView), []
-                if name in queued and group in lists_waiters:
-                    answers = await self._internal.ask(
-                        group, tenant, Kind.WAITERS, wait_s=READ_S, slot=slot, name=name, charged=True
-                    )
-                    queue = detail_of(answers, list[WaiterView])
+                view, queue = detail_of(await ask(name, Kind.GET), LockView), []
+                if name in queued and self._directory.place(tenant, name)[0] in lists_waiters:
+                    queue = detail_of(await ask(name, Kind.WAITERS), list[WaiterView])
             except HoldfastError:
                 return
             found[name] = LockState(view, queue[0] if queue else None)

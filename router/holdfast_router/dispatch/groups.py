@@ -1,17 +1,18 @@
 """The router's view of all groups in the cluster. It tracks their leaders and schedules the sending of requests.
 
-Clients look up the group of a lock name in the slot table, and ``sdk.requests.RequestChecker`` checks their choice.
+Clients look up the group of a lock name in the slot table, and the group checks that it still has that name.
 """
 
 from __future__ import annotations
 
 import asyncio
+import struct
 from collections.abc import Callable, Iterable, Mapping
 from math import inf
 from typing import Final
 
 from holdfast.protocol.errors import Code
-from holdfast.protocol.messages import GroupRole, Refusal
+from holdfast.protocol.messages import GroupRole, Refusal, SlotTable
 from holdfast.protocol.stream import Connection, turn_end
 
 from .group import GroupDispatch
@@ -25,6 +26,11 @@ Deliver = Callable[[int, Outcome], None]
 
 def no_such_group(group: int) -> Refusal:
     return Refusal(Code.NO_SUCH_GROUP, f"there is no group {group}")
+
+
+def owners_of(table: SlotTable) -> tuple[int, ...]:
+    """Return the group of each slot."""
+    return struct.unpack(f"<{len(table.groups) // 2}H", table.groups)
 
 
 class Groups:

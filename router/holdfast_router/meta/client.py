@@ -6,6 +6,8 @@ import asyncio
 import logging
 import time
 from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
 from hashlib import blake2b
 from typing import Any, Final, TypeVar
 
@@ -17,6 +19,7 @@ from holdfast.protocol.errors import (
     Conflict,
     HoldfastError,
     InvalidArgument,
+    Moved,
     OutcomeUnknown,
     Unavailable,
     error_of,
@@ -256,11 +259,13 @@ class InternalClient:
         token: int = 0,
         options: Options | None = None,
         charged: bool = False,
+        has_moved: Callable[[], bool] = lambda: False,
     ) -> Answers:
         """Send a single operation as the first operation of ``client``, and return the results.
 
         If ``charged`` is true, the rows that the operation scans count against the tenant's rate. If the batch is
-        rejected, the corresponding error is raised.
+        rejected, the corresponding error is raised. :class:`Moved` is raised if the group has put the operation off and
+        ``has_moved`` says that the name now belongs to another group.
         """
         until, seq = self._clock() + wait_s, 0
         while True:
@@ -270,10 +275,12 @@ class InternalClient:
                 {0: options} if options else {},
             )  # fmt: skip
             answers = await self._ask(group, tenant, slot, batch, until - self._clock(), charged=charged)
-            # MOVED means that a delegated hold must be settled first. A retry of the whole request goes through the
-            # same sequence numbers as this loop.
+            # MOVED means that a delegated hold must be settled first, or that the slot is moving. A retry of the whole
+            # request goes through the same sequence numbers as this loop.
             if answers.statuses != _MOVED or self._clock() + AGAIN_S >= until:
                 return answers
+            if has_moved():
+                raise Moved(f"this lock name has moved from group {group} to another: try again")
             await asyncio.sleep(AGAIN_S)
 
     async def ask_each(self, group: int, kind: Kind, tokens: list[int], *, lease: int, wait_s: float) -> Answers:
@@ -295,6 +302,28 @@ class InternalClient:
         return answers_of(await self.carry(group, batch, wait_s))
 
 
+Place = Callable[[int, str], tuple[int, int]]
+"""A function that returns the group and the slot of a tenant's lock name."""
+
+
+async def read_lock(
+    internal: InternalClient, place: Place, tenant: int, name: str, kind: Kind, *, wait_s: float, charged: bool = False
+) -> Answers:
+    """Send a read to the group that has the lock name, and follow the name if its slot moves."""
+    while True:
+        group, slot = place(tenant, name)
+        with suppress(Moved):
+            return await internal.ask(
+                group, tenant, kind, wait_s=wait_s, slot=slot, name=name, charged=charged,
+                has_moved=partial(has_left, place, tenant, name, group),
+            )  # fmt: skip
+
+
+def has_left(place: Place, tenant: int, name: str, group: int) -> bool:
+    """Return whether a lock name no longer belongs to ``group``."""
+    return place(tenant, name)[0] != group
+
+
 def answers_of(outcome: Outcome) -> Answers:
     """Decode the results of a batch, or raise the error with which the batch was rejected."""
     if outcome.answers is None:
@@ -313,7 +342,7 @@ def detail_of(answers: Answers, kind: type[T]) -> T:
     if status == Status.INVALID:
         raise InvalidArgument(str(detail))
     if status == Status.MOVED:
-        raise Unavailable("an agent holds this lock and has not yet reported which process uses it: try again")
+        raise Unavailable("this lock is moving to another group, or an agent has yet to report its user: try again")
     if status == Status.AGAIN:
         raise Unavailable("the group was too busy for this read: try again")
     try:

@@ -285,6 +285,11 @@ class Directory:
             raise NotFound(f"there is no tenant {text!r}")
         return tenant
 
+    @property
+    def has_moves(self) -> bool:
+        """Whether slots may have moved between groups. The table of a new cluster has version 1."""
+        return self.record is not None and self.record.table.version > 1
+
     def place(self, tenant: int, name: str) -> tuple[int, int]:
         """Return the group and the slot to which a tenant's lock name belongs."""
         if self.record is None:

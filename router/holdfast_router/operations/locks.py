@@ -60,7 +60,7 @@ from .requests import (
     lock_state,
 )
 from .resumable import HeldNames, HoldSecrets, ResumableHolding
-from .session_parts import Parts
+from .session_parts import Parts, is_missing
 from .sessions import check_unsealed, keep_part
 from .signed_text import CURSOR, SESSION, Cursor, SessionKey, TextSigner
 
@@ -86,7 +86,9 @@ class LockOperations:
         signer: TextSigner,
         secrets: HoldSecrets,
         leaders: Leaders = dict,
+        formed_groups: int = 0,
     ) -> None:
+        self._formed_groups = formed_groups
         self._leaders = leaders
         self._core_of = core_of
         self._holding_core_of = holding_core_of
@@ -106,36 +108,30 @@ class LockOperations:
         ttl_ms = session.ttl_ms if session is not None else asked.ttl_ms
         options = _options(asked, caller.request, session.reference if session is not None else b"")
         core = self._core_of(caller.tenant)
-        if session is not None:
-            await check_unsealed(core, session)
-        hold = _hold_for(caller, core, asked, ttl_ms, options)
-        try:
+        new_hold = partial(_hold_for, caller, core, asked, ttl_ms, options)
+        if session is None:
+            parts, hold = None, new_hold()
             until_ms = await _had(hold)
-        except SessionLost:
-            if session is None or not session.has_notes:
-                raise
-            await Parts(core, session, self._leaders).reopen(hold.group)
-            hold = _hold_for(caller, core, asked, ttl_ms, options)
-            until_ms = await _had(hold)
+        else:
+            parts = Parts(core, session, self._leaders, self._formed_groups)
+            hold, until_ms = await _had_in_session(parts, new_hold)
         with after_a_change() if asked.steal else nullcontext():
-            return await self._grant(caller, hold, until_ms, session, asked.session)
+            return await self._grant(caller, hold, until_ms, parts, asked.session)
 
     async def pass_on(self, caller: Caller, hold: Hold) -> Grant:
         """Pass a held lock to the caller, as the result of :meth:`acquire` does."""
         return await self._grant(caller, hold, _let_go(hold), None, "")
 
-    async def _grant(
-        self, caller: Caller, hold: Hold, until_ms: float, session: SessionKey | None, handle: str
-    ) -> Grant:
+    async def _grant(self, caller: Caller, hold: Hold, until_ms: float, parts: Parts | None, handle: str) -> Grant:
         """Return the grant of a hold that the router no longer manages. Release it if the caller does not get it."""
         core, token, ttl_ms = hold.core, hold.token, hold.ttl_ms
         try:
-            if session is not None:
-                until_ms = await _hand_over(Parts(core, session, self._leaders), hold)
-                await check_unsealed(core, session)
+            if parts is not None:
+                until_ms = await _hand_over(parts, hold)
+                await check_unsealed(parts)
             more_ms = caller.drift_ms(core.clock())
             if more_ms > ttl_ms * DRIFT_PART_MAX:
-                until_ms = await _extend(core, hold, session, min(ttl_ms + more_ms, TTL_MS_MAX))
+                until_ms = await _extend(core, hold, parts.key if parts else None, min(ttl_ms + more_ms, TTL_MS_MAX))
         except BaseException:
             # The caller never receives this grant, so release it.
             hold.release_grant()
@@ -314,6 +310,22 @@ async def _had(hold: Hold, listener: Listener | None = None) -> float:
     return _let_go(hold)
 
 
+async def _had_in_session(parts: Parts, new_hold: Callable[[], Hold]) -> tuple[Hold, float]:
+    """Acquire the lock like :func:`_had`, after opening the session's part in its group if that is missing."""
+    await check_unsealed(parts)
+    opened: set[int] = set()
+    while True:
+        hold = new_hold()
+        try:
+            return hold, await _had(hold)
+        except SessionLost:
+            # The name may move to yet another group meanwhile.
+            if hold.group.number in opened or not parts.is_noted(hold.group.number):
+                raise
+        opened.add(hold.group.number)
+        await parts.reopen([hold.group.number])
+
+
 def _let_go(hold: Hold) -> float:
     check_held(hold)
     until_ms = hold.until_ms
@@ -330,14 +342,18 @@ def check_held(hold: Hold) -> None:
 
 async def _hand_over(parts: Parts, hold: Hold) -> float:
     """Move the hold to a session, and return the session's lease deadline in the lock's shard group."""
-    move = partial(ask, parts.core, Kind.RENEW, hold.name, hold.token, Options(session=parts.key.reference))
+    group = hold.group.number
+    move = partial(ask, parts.core, Kind.RENEW, hold.name, hold.token, Options(session=parts.reference(group)))
     answer = await move()
-    for _ in range(ANNOUNCEMENTS_MAX if parts.key.has_notes else 0):
+    if is_missing(answer) and parts.is_noted(group) and not parts.key.is_sealed:
+        await parts.reopen([group])  # The acquire had no incarnation, so it has accepted a part that is not sealed yet.
+        answer = await move()
+    for _ in range(ANNOUNCEMENTS_MAX if parts.is_noted(group) else 0):
         if answer.status != Status.OK or answer.detail is True:
             break
         is_noted = await parts.announce(hold.group)
         answer = await move()  # This confirms that the part that was extended still has the hold.
-        if not is_noted or parts.key.home_group in (0, hold.group.number):
+        if not is_noted or parts.key.home_group in (0, group):
             break
     if answer.status != Status.OK:
         raise _why_not(answer, hold.name, hold.token)

@@ -108,6 +108,7 @@ class Operations:
         table: Callable[[], SlotTable | None],
         roles: Callable[[], list[GroupRole]],
         longest_ttl_ms: Callable[[int], int],
+        formed_groups: int,
     ) -> None:
         self._authenticate = authenticate
         self._note = note
@@ -130,9 +131,11 @@ class Operations:
         self._bulkheads = Bulkheads(groups, table, signer, self._admission, budgets)
         secrets = HoldSecrets(secret)
         self._leaders: Leaders = lambda: groups.leaders
-        self._locks = LockOperations(self._core_of, self._holding_core_of, signer, secrets, self._leaders)
+        self._locks = LockOperations(
+            self._core_of, self._holding_core_of, signer, secrets, self._leaders, formed_groups
+        )
         self._recipes = RecipeOperations(self._core_of, self._holding_core_of, self._locks, signer, secrets)
-        self._sessions = SessionOperations(self._core_of, signer, longest_ttl_ms, self._leaders)
+        self._sessions = SessionOperations(self._core_of, signer, longest_ttl_ms, self._leaders, formed_groups)
 
     def caller(self, key: str, address: str = "", request: bytes = b"") -> Caller:
         """Authenticate an API key and return its caller. Raises ``Unauthenticated`` or ``Forbidden``."""

@@ -10,12 +10,17 @@ that, and the other parts therefore keep notes about it (``docs/internals/archit
 - A missing part means that the session has ended, unless the other parts have excused it.
 - An excused part is opened again only if it held no lock. The new part is usable only once it is sealed, so an OPEN
   that arrives late cannot replace a part whose locks were lost.
+
+A session's groups are numbered from 1 without gaps, and it never leaves one, even if that group is drained. It starts
+out excused from the groups that are added later. Its part in such a group is sealed only after every other part has a
+note about that group. Whichever part a router reaches therefore names all groups that may hold a lock, however old the
+router's slot table is. A session from below level 5 always needs its first parts, and uses notes only for later ones.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Iterable, Mapping
+from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping
 from contextlib import AbstractContextManager, nullcontext
 from typing import Final
 
@@ -42,6 +47,8 @@ PATIENCE_MS_MIN: Final = 250
 PATIENCE_MS_MAX: Final = 1_000
 """After the first group has responded, the others get ``1 / PATIENCE_PART`` of the session's TTL, within these
 limits."""
+
+_Call = Callable[[GroupClient], Awaitable[Answer]]
 
 
 class Responses:
@@ -75,8 +82,9 @@ class Responses:
 class Survey:
     """The state of all parts of a session, as reported by the parts that could be reached."""
 
-    def __init__(self, key: SessionKey, read: Responses) -> None:
+    def __init__(self, key: SessionKey, first_groups: int, read: Responses) -> None:
         self._key = key
+        self._first_groups = first_groups
         self.parts = {number: msgspec.convert(answer.detail, PartView) for number, answer in read.answers.items()}
         self.missing = read.missing
         self.silent = read.silent
@@ -88,12 +96,21 @@ class Survey:
                 self._notes[number] = later_note(note, other, is_excused=note.is_excused or other.is_excused)
         for number, note in self._notes.items():
             if note.holds and number not in self.parts and number not in self.missing:
-                # This also covers a new group that is not in this router's slot table yet.
+                # The session has gained this part since the other parts were extended.
                 self.silent.setdefault(number, _no_response(number))
 
     def note(self, group: int) -> Note:
         """Return the note about a group. A group that was added after the session was created starts out excused."""
-        return self._notes.get(group, Note(is_excused=group > self._key.last_group))
+        if self._is_unnoted(group):
+            return Note(holds=True)
+        return self._notes.get(group, Note(is_excused=group > self._first_groups))
+
+    def _is_unnoted(self, group: int) -> bool:
+        return not self._key.has_notes and group <= self._first_groups
+
+    @property
+    def groups(self) -> set[int]:
+        return {*self.parts, *self.missing, *self.silent}
 
     def check_alive(self) -> None:
         """Raise ``SessionLost`` if the session has ended, or a group's error if no part could be reached."""
@@ -119,7 +136,7 @@ class Survey:
             note = self.note(number)
             now = note if note.holds and part.holds else Note(part.change, part.holds)
             notes[number] = later_note(note, now, is_excused=False)
-        return notes
+        return {number: note for number, note in notes.items() if not self._is_unnoted(number)}
 
     def news(self) -> dict[int, Note]:
         """Return the current notes that some reachable part lacks."""
@@ -127,7 +144,7 @@ class Survey:
             about: note
             for about, note in self.current().items()
             if any(
-                stored.get(about, Note(is_excused=about > self._key.last_group)) != note
+                stored.get(about, Note(is_excused=about > self._first_groups)) != note
                 for number, stored in self._stored.items()
                 if number != about
             )
@@ -135,28 +152,71 @@ class Survey:
 
 
 class Parts:
-    """Sends operations to the parts of one session."""
+    """Sends operations to the parts of one session.
 
-    def __init__(self, core: ClientCore, key: SessionKey, leaders: Leaders) -> None:
+    ``formed_groups`` is the number of lock groups with which the cluster was formed, in which a session without notes
+    has its first parts. With 0, those are the groups in the slot table.
+    """
+
+    def __init__(self, core: ClientCore, key: SessionKey, leaders: Leaders, formed_groups: int = 0) -> None:
         self.core = core
         self.key = key
+        self.formed_groups = formed_groups or max(group.number for group in core.all_groups())
         self._leaders = leaders
+        self._last_seen = 0
         self.patience_s = min(max(key.ttl_ms / PATIENCE_PART, PATIENCE_MS_MIN), PATIENCE_MS_MAX) / 1000
+
+    @property
+    def first_groups(self) -> int:
+        """The number of groups when the session was created."""
+        return self.key.last_group or self.formed_groups
+
+    @property
+    def last_group(self) -> int:
+        """The session's highest group, according to the responses so far."""
+        return max(self.first_groups, self._last_seen)
+
+    @property
+    def may_have_grown(self) -> bool:
+        """Whether this router has heard of a group that the session did not have at first."""
+        return max(self._leaders(), default=0) > self.first_groups
+
+    def is_noted(self, group: int) -> bool:
+        """Return whether the other parts keep a note about the part in this group."""
+        return self.key.has_notes or group > self.formed_groups
+
+    def reference(self, group: int) -> bytes:
+        """Return the bytes that identify the session in the operations of a group."""
+        return self.key.sealed_reference if self.is_noted(group) else self.key.reference
 
     def is_down(self, group: int) -> bool:
         return self._leaders().get(group) == 0
 
-    async def each(
-        self, call: Callable[[GroupClient], Awaitable[Answer]], groups: Iterable[int] | None = None, *,
-        insist: bool = False,
-    ) -> Responses:  # fmt: skip
-        """Run ``call`` for these groups, or for all groups, and return the responses.
+    async def everywhere(
+        self, call: _Call, highest_noted: Callable[[Answer], int] = lambda _: 0, *, insist: bool = False
+    ) -> Responses:
+        """Run ``call`` like :meth:`each` for all groups of the session, including those that the responses name.
+
+        ``highest_noted`` returns the highest group about which the part that gave a successful response has a note.
+        """
+        while True:
+            # The slot table is only a guess, which usually saves a second round.
+            asked = max(self.last_group, len(serving_groups(self.core)))
+            found = await self.each(call, range(1, asked + 1), insist=insist)
+            noted = (highest_noted(one) for one in found.answers.values() if one.status in (Status.OK, Status.CHANGED))
+            self._last_seen = max([self._last_seen, *found.answers, *noted])
+            if self.last_group <= asked:
+                found.missing = {number for number in found.missing if number <= self.last_group}
+                found.silent = {number: error for number, error in found.silent.items() if number <= self.last_group}
+                return found
+
+    async def each(self, call: _Call, groups: Iterable[int], *, insist: bool = False) -> Responses:
+        """Run ``call`` for these groups, and return the responses.
 
         Once one group has responded, a group without a leader is not waited for, and any other group only briefly. With
         ``insist``, a group without a leader is waited for briefly, and any other group until its operation times out.
         """
-        clients = self.core.all_groups() if groups is None else map(self.core.group, groups)
-        tasks = {group.number: asyncio.ensure_future(call(group)) for group in clients}
+        tasks = {number: asyncio.ensure_future(call(self.core.group(number))) for number in groups}
         try:
             await self._wait(tasks, insist=insist)
         finally:
@@ -167,7 +227,7 @@ class Parts:
             error = _no_response(number) if number in late else failures[number]
             if isinstance(error, HoldfastError):
                 found.silent[number] = error
-            elif _is_missing(task.result()):
+            elif is_missing(task.result()):
                 found.missing.add(number)
             else:
                 found.answers[number] = task.result()
@@ -178,7 +238,13 @@ class Parts:
             leaders = self._leaders() if with_leader else {}
             return [task for number, task in tasks.items() if not task.done() and leaders.get(number) != 0]
 
-        while pending() and not any(task.done() and task.exception() is None for task in tasks.values()):
+        def has_responded(number: int) -> bool:
+            task = tasks[number]
+            if not task.done() or task.exception() is not None:
+                return False
+            return number <= self.last_group or not is_missing(task.result())  # The session may not be in that group.
+
+        while pending() and not any(map(has_responded, tasks)):
             await asyncio.wait(pending(), return_when=asyncio.FIRST_COMPLETED)
         awaited = pending(with_leader=not insist)
         while awaited:
@@ -187,8 +253,14 @@ class Parts:
 
     async def keep(self, group: GroupClient, change: int = 0, notes: Mapping[int, Note] | None = None) -> Answer:
         """Extend the part in one group, acknowledge its losses up to ``change``, and store notes in it."""
-        options = Options(session=self.key.reference, metadata=_notes_for(group, notes))
+        options = Options(session=self.reference(group.number), metadata=_notes_for(group, notes))
         return await ask(self.core, Kind.KEEPALIVE, "", change, options, group=group, ttl_ms=self.key.ttl_ms)
+
+    async def keep_all(self, known: Mapping[int, int], *, insist: bool) -> Responses:
+        """Extend every part, and acknowledge its losses up to its change number in ``known``."""
+        return await self.everywhere(
+            lambda group: self.keep(group, known.get(group.number, 0)), _noted_in_keepalive, insist=insist
+        )
 
     async def open(self, group: GroupClient, metadata: bytes, process: bytes, ttl_ms: int) -> Answer:
         options = Options(
@@ -199,11 +271,11 @@ class Parts:
     async def seal(self, group: GroupClient, part: PartView, notes: Mapping[int, Note]) -> Answer:
         """Make ``part`` the session's part in this group, extend it to the full TTL, and store notes in it."""
         client, lease = part.opened_by
-        options = Options(session=self.key.reference, metadata=_notes_for(group, notes))
+        options = Options(session=self.reference(group.number), metadata=_notes_for(group, notes))
         return await ask(self.core, Kind.SEAL, "", client, options, group=group, ttl_ms=self.key.ttl_ms, lease=lease)
 
     async def read(self, group: GroupClient) -> Answer:
-        return await self._read(group, self.key.reference)
+        return await self._read(group, self.reference(group.number))
 
     async def read_any(self, group: GroupClient) -> Answer:
         """Read the part that has the session's id in this group, whether or not it is sealed."""
@@ -224,12 +296,14 @@ class Parts:
 
         Raises ``SessionLost`` if the session has ended.
         """
-        read = await self.each(self.read, None if after is None else after.answers, insist=insist)
-        read.check(Status.OK)
-        if after is not None:
+        if after is None:
+            read = await self.everywhere(self.read, _noted_in_view, insist=insist)
+        else:
+            read = await self.each(self.read, after.answers, insist=insist)
             read.missing |= after.missing
             read.silent |= after.silent
-        survey = Survey(self.key, read)
+        read.check(Status.OK)
+        survey = Survey(self.key, self.first_groups, read)
         survey.check_alive()
         return survey
 
@@ -260,7 +334,7 @@ class Parts:
                 raise _cannot_note(home)
             view = msgspec.convert(read.answers[home].detail, PartView)
             notes[home] = Note(view.change, view.holds)
-        elif not written.answers and (others := survey.current().keys() - {group.number}):
+        elif not written.answers and (others := survey.groups - {group.number}):
             if not home or any(survey.note(number).holds for number in others):
                 raise _cannot_note(min(others))
             notes = {}
@@ -269,34 +343,73 @@ class Parts:
             raise why_over(answer)
         return bool(notes)
 
-    async def reopen(self, group: GroupClient) -> None:
-        """Open the part in a group that the session has continued without.
+    async def reopen(self, groups: Collection[int]) -> None:
+        """Open the parts in groups that the session has continued without, or that were added after its creation.
 
-        Raises ``SessionLost`` if the session has ended, or if it has lost locks in that group.
+        Raises ``SessionLost`` if the session has ended, or if it has lost locks in one of these groups.
         """
-        survey = await self._survey_for_opening(group.number)
-        if group.number in survey.parts:
+        survey = await self._survey_for_opening(groups)
+        wanted = {*groups, *range(self.last_group + 1, max(groups))} - survey.parts.keys()
+        if wanted.isdisjoint(groups):
             return
-        other = next(iter(survey.parts.values()))
-        opened = await self.open(group, other.metadata, other.process.encode(), min(self.key.ttl_ms, OPENING_MS))
-        if opened.status not in (Status.OK, Status.INVALID):
-            raise why_over(opened)
-        read = await self.read_any(group)
-        # Check again. Any earlier part in this group has ended by now, so the notes cover all the locks that it held.
-        survey = await self._survey_for_opening(group.number)
-        if read.status == Status.OK:
-            sealed = await self.seal(group, msgspec.convert(read.detail, PartView), {**survey.current(), OWN: Note()})
-            if sealed.status in (Status.OK, Status.CHANGED):
-                return
-        raise Unavailable(f"the session could not be opened in shard group {group.number}: try again")
+        other, ttl_ms = next(iter(survey.parts.values())), min(self.key.ttl_ms, OPENING_MS)
+        opened = await self.each(
+            lambda group: self.open(group, other.metadata, other.process.encode(), ttl_ms), sorted(wanted), insist=True
+        )
+        opened.require(opened.silent)
+        ready = [number for number, answer in opened.answers.items() if answer.status in (Status.OK, Status.INVALID)]
+        if set(ready).isdisjoint(groups):
+            opened.check(Status.OK, Status.INVALID)
+        read = await self.each(self.read_any, ready, insist=True)
+        found = {n: msgspec.convert(one.detail, PartView) for n, one in read.answers.items() if one.status == Status.OK}
+        if found and max(found) > self.first_groups:
+            await self._introduce(max(found), survey)
+        # Check again. Any earlier part in these groups has ended by now, so the notes cover all the locks that it held.
+        notes = {**(await self._survey_for_opening(found)).current(), OWN: Note()}
+        sealed = await self.each(lambda group: self.seal(group, found[group.number], notes), found, insist=True)
+        if not any(n in groups and one.status in (Status.OK, Status.CHANGED) for n, one in sealed.answers.items()):
+            raise Unavailable(f"the session could not be opened in shard group {min(groups)}: try again")
 
-    async def _survey_for_opening(self, group: int) -> Survey:
+    async def _introduce(self, group: int, survey: Survey) -> None:
+        """Give every part a note about a group that was added later.
+
+        Another router may be opening a part at the same time. Either its OPEN comes first and the part gets the note
+        in the second round, or that router finds the note of the first round when it checks before sealing.
+        """
+        notes = {group: Note(is_excused=True)}
+        written = await self.each(lambda each: self.keep(each, notes=notes), survey.parts, insist=True)
+        written.check(Status.OK, Status.CHANGED)
+        written.require(written.silent)
+        options = Options(session=self.key.session, metadata=pack_notes(notes))
+        ttl_ms = min(self.key.ttl_ms, OPENING_MS)
+        unsealed = await self.each(
+            lambda each: ask(self.core, Kind.KEEPALIVE, options=options, group=each, ttl_ms=ttl_ms),
+            [number for number in range(1, group) if number not in written.answers],
+            insist=True,
+        )
+        unsealed.require(unsealed.silent)
+
+    async def _survey_for_opening(self, groups: Iterable[int]) -> Survey:
         survey = await self.survey()
         if survey.silent:  # The new part would lack the notes that only its predecessor had about that group.
             raise next(iter(survey.silent.values()))
-        if group not in survey.parts and survey.may_hold(group, None):
+        if any(group not in survey.parts and survey.may_hold(group, None) for group in groups):
             raise ended()
         return survey
+
+
+def serving_groups(core: ClientCore) -> range:
+    """Return the groups in which a session should have parts: those with slots, up to the first that has none."""
+    owners = core.all_groups()
+    return range(1, 1 + sum(group.number == at for at, group in enumerate(owners, 1)))
+
+
+def _noted_in_keepalive(answer: Answer) -> int:
+    return int(answer.detail[1]) if answer.detail else 0
+
+
+def _noted_in_view(answer: Answer) -> int:
+    return max(unpack_notes(msgspec.convert(answer.detail, PartView).notes), default=0)
 
 
 def _notes_for(group: GroupClient, notes: Mapping[int, Note] | None) -> bytes:
@@ -304,7 +417,7 @@ def _notes_for(group: GroupClient, notes: Mapping[int, Note] | None) -> bytes:
     return pack_notes(others) if others else b""
 
 
-def _is_missing(answer: Answer) -> bool:
+def is_missing(answer: Answer) -> bool:
     return answer.status == Status.LEASE_ENDED and not answer.detail[0]
 
 

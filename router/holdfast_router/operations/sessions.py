@@ -20,7 +20,7 @@ from holdfast.core.batch import NOBODY
 from holdfast.core.client import ClientCore
 from holdfast.core.lease import GroupClient
 from holdfast.core.refusals import refusal
-from holdfast.errors import InvalidArgument, OutcomeUnknown, SessionLost, Unavailable, after_a_change
+from holdfast.errors import HoldfastError, InvalidArgument, OutcomeUnknown, SessionLost, Unavailable, after_a_change
 from holdfast.protocol.frames import WITHOUT_ROWS, HoldsView, Kind, Options, Reason, SessionPage, Status, encode
 from holdfast.protocol.levels import HARDENED, is_lifted
 from holdfast.protocol.limits import INCARNATION_BYTES, SESSION_ID_BYTES, TOKEN_MAX
@@ -44,7 +44,7 @@ from .requests import (
     SessionList,
     session_state,
 )
-from .session_parts import OPENING_MS, Parts, Responses, Survey, ended, why_over
+from .session_parts import OPENING_MS, Parts, Responses, Survey, ended, serving_groups, why_over
 from .signed_text import CURSOR, SESSION, Cursor, SessionKey, TextSigner
 
 _DIGITS_MAX: Final = len(str(TOKEN_MAX))
@@ -57,41 +57,44 @@ class SessionOperations:
         signer: TextSigner,
         longest_ttl_ms: Callable[[int], int],
         leaders: Leaders = dict,
+        formed_groups: int = 0,
     ) -> None:
         """Create the operations. ``longest_ttl_ms`` returns a tenant's maximum TTL, as last known to this router."""
         self._core_of = core_of
         self._signer = signer
         self._longest_ttl_ms = longest_ttl_ms
         self._leaders = leaders
+        self._formed_groups = formed_groups
 
     async def create(self, caller: Caller, asked: CreateSession) -> SessionGrant:
-        """Create a session in all groups, or from level 5 on in all groups but one.
+        """Create a session in all serving groups, or from level 5 on in all of them but one.
 
         Raises ``QuotaExceeded``, or ``Unavailable`` if too few groups responded. In both cases no session is created.
         """
         check_permission(caller.principal, KeyRole.LOCKS)
         core = self._core_of(caller.tenant)
         number = caller.request or core.rng.randbytes(SESSION_ID_BYTES)
-        parts = Parts(core, SessionKey(number, asked.ttl_ms), self._leaders)
+        parts = Parts(core, SessionKey(number, asked.ttl_ms), self._leaders, self._formed_groups)
+        groups = serving_groups(core)
         metadata = metadata_of(asked.metadata)
         if caller.request:
             # Check the quota here: the short initial TTL always passes it, and keepalives are shortened silently.
             if asked.ttl_ms > (longest_ms := self._longest_ttl_ms(caller.tenant)):
                 raise refusal(Status.QUOTA_TTL, longest_ms, "", None)
-            until_ms = await _open(parts, metadata, caller.process, is_shared=True)
+            until_ms = await _open(parts, groups, metadata, caller.process, is_shared=True)
         else:
             try:
-                until_ms = await _open(parts, metadata, caller.process, is_shared=False)
+                until_ms = await _open(parts, groups, metadata, caller.process, is_shared=False)
             except BaseException:
-                _take_back(core, number)
+                _take_back(core, groups, number)
                 raise
-            caller.untold.append(partial(_take_back, core, number))
+            caller.untold.append(partial(_take_back, core, groups, number))
         return SessionGrant(
             session=self._signer.sign(caller.tenant, SESSION, parts.key),
             id=number.hex(),
             ttl_ms=asked.ttl_ms,
             expires_in_ms=caller.expires_in_ms(until_ms),
-            seen=_seen({group.number: 0 for group in core.all_groups()}),
+            seen=_seen(dict.fromkeys(groups, 0)),
         )
 
     async def keep(self, caller: Caller, asked: KeepSession) -> SessionKept:
@@ -103,8 +106,8 @@ class SessionOperations:
         check_permission(caller.principal, KeyRole.LOCKS)
         known = _changes_of(asked.seen)
         parts = self._parts(caller, asked.session)
-        core, key = parts.core, parts.key
-        await check_unsealed(core, key)
+        key = parts.key
+        await check_unsealed(parts)
         kept = await _keep_parts(parts, asked, known)
         is_whole = not (kept.silent or kept.missing)
         locks: list[HeldLock] | UnsetType = UNSET
@@ -112,8 +115,8 @@ class SessionOperations:
         more_lost = False
         has_news = not asked.seen or not is_whole or any(one.status == Status.CHANGED for one in kept.answers.values())
         with after_a_change():
-            views = await _views(core, key.reference, 0, kept.answers) if has_news else {}
-            await check_unsealed(core, key)
+            views = await _views(parts, kept.answers, 0) if has_news else {}
+            await check_unsealed(parts)
         if has_news:
             prefix = caller.principal.prefix
             held = [row for view in views.values() for row in view.held if not row.leaving]
@@ -149,11 +152,12 @@ class SessionOperations:
         parts = self._parts(caller, asked.session)
         core, key = parts.core, parts.key
         survey: Survey | None = None
+        reads_notes = key.has_notes or parts.may_have_grown
         with suppress(SessionLost):  # The session has ended in one group, but its other parts must still be ended.
-            survey = await parts.survey() if key.has_notes else None
+            survey = await parts.survey() if reads_notes else None
         if key.incarnation and not key.is_sealed:
             try:
-                views = await _views(core, key.session, WITHOUT_ROWS)
+                views = await _first_views(parts)
             except SessionLost:
                 pass
             else:
@@ -161,12 +165,14 @@ class SessionOperations:
         empty: set[int] = set()
         if survey is not None and len(survey.silent) == 1:
             empty = {number for number in survey.silent if not survey.note(number).holds}
-        options = Options(session=key.reference, now=True)
-        done = await parts.each(lambda group: ask(core, Kind.END, options=options, group=group), insist=not empty)
+        done = await parts.everywhere(
+            lambda group: ask(core, Kind.END, options=_ending(parts.reference(group.number)), group=group),
+            insist=not empty,
+        )
         errors = [error for number, error in done.silent.items() if number not in empty]
         if not any(answer.status == Status.OK for answer in done.answers.values()):
             done.check()
-            if done.silent and not (key.has_notes and survey is None):
+            if done.silent and not (reads_notes and survey is None):
                 raise next(iter(done.silent.values()))
             raise ended()
         if errors:
@@ -198,27 +204,30 @@ class SessionOperations:
 
     def _parts(self, caller: Caller, text: str) -> Parts:
         key = self._signer.verify(caller.tenant, SESSION, text, SessionKey)
-        return Parts(self._core_of(caller.tenant), key, self._leaders)
+        return Parts(self._core_of(caller.tenant), key, self._leaders, self._formed_groups)
 
 
-def _take_back(core: ClientCore, number: bytes) -> None:
+def _ending(session: bytes) -> Options:
+    return Options(session=session, now=True)
+
+
+def _take_back(core: ClientCore, groups: range, number: bytes) -> None:
     """End a session that the caller will never receive, in every reachable group. In the other groups it is left to
     expire."""
-    for group in core.all_groups():
-        group.writes.call(NOBODY, int(Kind.END), options=Options(session=number, now=True))
+    for group in groups:
+        core.group(group).writes.call(NOBODY, int(Kind.END), options=_ending(number))
 
 
-async def _open(parts: Parts, metadata: bytes, process: bytes, *, is_shared: bool) -> float:
+async def _open(parts: Parts, groups: range, metadata: bytes, process: bytes, *, is_shared: bool) -> float:
     """Open a session, complete ``parts.key``, and return the lease deadline.
 
     ``is_shared`` means that all attempts of the request open the same session. A failure is then not rolled back,
     because the caller of another attempt may already hold locks in the session. Instead, the session starts with a
     short TTL. If one group rejects the session, it soon expires in the others.
     """
-    core = parts.core
     ttl_ms = min(parts.key.ttl_ms, OPENING_MS) if is_shared else parts.key.ttl_ms
-    opened = await parts.each(lambda group: parts.open(group, metadata, process, ttl_ms))
-    can_seal = all(core.group(number).level >= HARDENED for number in opened.answers)
+    opened = await parts.each(lambda group: parts.open(group, metadata, process, ttl_ms), groups)
+    can_seal = _can_seal(parts, groups, opened)
     with opened.as_change():
         if opened.answers and len(opened.silent) > (1 if can_seal else 0):
             again = await parts.each(
@@ -226,19 +235,19 @@ async def _open(parts: Parts, metadata: bytes, process: bytes, *, is_shared: boo
             )
             opened.answers |= again.answers
             opened.silent = again.silent
-            can_seal = all(core.group(number).level >= HARDENED for number in opened.answers)
+            can_seal = _can_seal(parts, groups, opened)
         opened.check(Status.OK, Status.INVALID)  # INVALID means that an earlier attempt has opened the part.
         if not opened.answers or len(opened.silent) > (1 if can_seal else 0):
             opened.require(opened.silent)
     try:
         with after_a_change():
             if can_seal:
-                kept = await _seal(parts, opened, is_shared=is_shared)
+                kept = await _seal(parts, groups[-1], opened, is_shared=is_shared)
             else:
                 if is_shared:
-                    incarnation = _incarnation(await _views(core, parts.key.session, WITHOUT_ROWS))
+                    incarnation = _incarnation(await _first_views(parts))
                     parts.key = replace(parts.key, incarnation=incarnation)
-                kept = _whole(await parts.each(parts.keep, insist=True))
+                kept = _whole(await parts.each(parts.keep, groups, insist=True))
     except SessionLost:
         if any(answer.status == Status.OK for answer in opened.answers.values()):
             raise Unavailable("part of the session ended before it was open in all groups: try again") from None
@@ -246,17 +255,23 @@ async def _open(parts: Parts, metadata: bytes, process: bytes, *, is_shared: boo
     return min(answer.until_ms for answer in kept.answers.values())
 
 
-async def _seal(parts: Parts, opened: Responses, *, is_shared: bool) -> Responses:
+def _can_seal(parts: Parts, groups: range, opened: Responses) -> bool:
+    """Return whether the parts are at level 5. They must be if the groups have changed, even before they say so."""
+    return len(groups) != parts.formed_groups or all(parts.core.group(at).level >= HARDENED for at in opened.answers)
+
+
+async def _seal(parts: Parts, last_group: int, opened: Responses, *, is_shared: bool) -> Responses:
     """Store the session's incarnation in the parts that were opened, and extend them to the full TTL."""
     read = _whole(await parts.each(parts.read_any, opened.answers, insist=True))
     views = {number: msgspec.convert(answer.detail, PartView) for number, answer in sorted(read.answers.items())}
     incarnation = _incarnation(views) if is_shared else b""
-    if len(parts.core.all_groups()) <= 2:
+    if last_group <= 2:
         incarnation = incarnation[1:].ljust(INCARNATION_BYTES - 1, b"\0") + bytes([min(views)])  # See ``home_group``.
     elif is_shared:
         incarnation = incarnation[1:] + b"\0"
     earlier = next((view.incarnation for view in views.values() if view.incarnation), incarnation)
-    last_group = max(group.number for group in parts.core.all_groups())
+    if earlier != incarnation:  # The cluster may have had fewer groups during that attempt.
+        last_group = max(number for number, view in views.items() if view.incarnation == earlier)
     parts.key = SessionKey(
         parts.key.session, parts.key.ttl_ms, earlier, True, last_group, max(opened.silent, default=0)
     )
@@ -265,7 +280,8 @@ async def _seal(parts: Parts, opened: Responses, *, is_shared: bool) -> Response
         kept = await _keep_parts(parts, KeepSession(session=""), {})
         parts.key = replace(parts.key, absent_group=max((*kept.silent, *kept.missing), default=0))
         return kept
-    notes = dict.fromkeys(opened.silent, Note(is_excused=True))
+    # A later attempt that sees fewer groups must learn of the others.
+    notes = ({last_group: Note()} if is_shared else {}) | dict.fromkeys(opened.silent, Note(is_excused=True))
     return _whole(await parts.each(lambda group: parts.seal(group, views[group.number], notes), views, insist=True))
 
 
@@ -283,13 +299,13 @@ async def _keep_parts(parts: Parts, asked: KeepSession, known: Mapping[int, int]
     seen = known if asked.seen else None
 
     async def attempt(*, insist: bool) -> tuple[Responses, Survey | None, list[int]]:
-        kept = await parts.each(lambda group: parts.keep(group, known.get(group.number, 0)), insist=insist)
+        kept = await parts.keep_all(known, insist=insist)
         with kept.as_change():
             survey = await _survey_if_needed(parts, kept)
             return kept, survey, [] if asked.allow_partial else _needed(kept, survey, seen)
 
     kept, survey, needed = await attempt(insist=False)
-    if needed or (survey is not None and await _reopen(parts, survey, seen)):
+    if needed or await _reopen(parts, survey, seen):
         with kept.as_change():
             kept, survey, needed = await attempt(insist=bool(needed))
     with kept.as_change():
@@ -305,7 +321,7 @@ async def _survey_if_needed(parts: Parts, kept: Responses) -> Survey | None:
     Parts that fail in the meantime are moved out of ``kept.answers``.
     """
     kept.check(Status.OK, Status.CHANGED)
-    if not parts.key.has_notes:
+    if not parts.is_noted(parts.last_group):
         if kept.missing:
             raise ended()
         kept.require(() if kept.answers else kept.silent)
@@ -336,15 +352,21 @@ def _needed(kept: Responses, survey: Survey | None, seen: Mapping[int, int] | No
     return [number for number in kept.silent if survey.may_hold(number, seen)]
 
 
-async def _reopen(parts: Parts, survey: Survey, seen: Mapping[int, int] | None) -> bool:
-    """Try to open the missing parts, so that the session survives the next outage. Return whether any was opened."""
-    numbers = [number for number in survey.missing if not survey.may_hold(number, seen)]
-    if not numbers or parts.is_down(META_GROUP):  # Routers refuse OPEN while the meta group is down.
+async def _reopen(parts: Parts, survey: Survey | None, seen: Mapping[int, int] | None) -> bool:
+    """Try to open the missing parts and those in new groups, so that the session survives the next outage.
+
+    Return whether any was opened.
+    """
+    numbers = [*serving_groups(parts.core)[parts.last_group :]]
+    if survey is not None:
+        numbers += [number for number in survey.missing if not survey.may_hold(number, seen)]
+    # No part is opened while a group is down. That includes the meta group, without which routers refuse OPEN.
+    if not numbers or any(map(parts.is_down, range(META_GROUP, max(parts.last_group, *numbers) + 1))):
         return False
-    with suppress(TimeoutError):
+    with suppress(TimeoutError, HoldfastError):
         async with asyncio.timeout(parts.patience_s):
-            openings = (parts.reopen(parts.core.group(number)) for number in numbers)
-            return None in await asyncio.gather(*openings, return_exceptions=True)
+            await parts.reopen(numbers)
+            return True
     return False
 
 
@@ -363,16 +385,19 @@ async def keep_part(core: ClientCore, group: GroupClient, key: SessionKey, chang
     return Kept(answer.until_ms, answer.status == Status.CHANGED)
 
 
-async def _views(
-    core: ClientCore, session: bytes, token: int, numbers: Iterable[int] | None = None
-) -> dict[int, HoldsView]:
-    """Return the session's state in these groups, or in all groups, by group number.
+async def _first_views(parts: Parts) -> dict[int, HoldsView]:
+    """Return the state of the parts with which a session without notes was created, without their locks."""
+    return await _views(parts, range(1, parts.formed_groups + 1), WITHOUT_ROWS)
+
+
+async def _views(parts: Parts, groups: Iterable[int], token: int) -> dict[int, HoldsView]:
+    """Return the session's state in these groups, by group number.
 
     If any read fails, the first error is raised after all have finished.
     """
-    groups = core.all_groups() if numbers is None else map(core.group, numbers)
+    reads = (_holds(parts.core, parts.core.group(number), parts.reference(number), token) for number in groups)
     views: dict[int, HoldsView] = {}
-    for result in await asyncio.gather(*(_holds(core, one, session, token) for one in groups), return_exceptions=True):
+    for result in await asyncio.gather(*reads, return_exceptions=True):
         if isinstance(result, BaseException):
             raise result
         views[result[0]] = result[1]
@@ -385,14 +410,14 @@ def _incarnation(views: Mapping[int, HoldsView | PartView]) -> bytes:
     return b"" if None in parts else blake2b(encode(parts), digest_size=INCARNATION_BYTES).digest()
 
 
-async def check_unsealed(core: ClientCore, key: SessionKey) -> None:
+async def check_unsealed(parts: Parts) -> None:
     """Raise ``SessionLost`` if this session was opened below level 5 and a later session has taken over its id.
 
     The groups cannot tell the two sessions apart. Call this before an operation, to protect the later session. Call it
     again afterwards: if the id still belongs to the original session, it also did when the operation was applied.
     """
-    if key.incarnation and not key.is_sealed:
-        _check_incarnation(key, await _views(core, key.session, WITHOUT_ROWS))
+    if parts.key.incarnation and not parts.key.is_sealed:
+        _check_incarnation(parts.key, await _first_views(parts))
 
 
 def _check_incarnation(key: SessionKey, views: dict[int, HoldsView]) -> None:

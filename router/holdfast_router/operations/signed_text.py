@@ -37,7 +37,12 @@ class SessionKey(msgspec.Struct, array_like=True, frozen=True, omit_defaults=Tru
     @property
     def reference(self) -> bytes:
         """The bytes that identify the session in operations."""
-        return self.session + self.incarnation.ljust(INCARNATION_BYTES, b"\0") if self.is_sealed else self.session
+        return self.sealed_reference if self.is_sealed else self.session
+
+    @property
+    def sealed_reference(self) -> bytes:
+        """The bytes that identify a sealed part. Even a session from below level 5 has such parts in later groups."""
+        return self.session + self.incarnation.ljust(INCARNATION_BYTES, b"\0")
 
     @property
     def has_notes(self) -> bool:

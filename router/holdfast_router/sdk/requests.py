@@ -47,7 +47,7 @@ from ..admission.limiter import RateLimiter
 from ..admission.priority import PriorityBudgets, PriorityRequest
 from ..dispatch.decoders import decode_kinds, decode_leases, decode_options
 from ..dispatch.group import GroupDispatch
-from ..dispatch.groups import Groups, no_such_group
+from ..dispatch.groups import Groups, no_such_group, owners_of
 from ..dispatch.records import Outcome, PendingBatch
 from ..meta.client import InternalCall
 from ..meta.directory import Directory
@@ -120,7 +120,7 @@ class Requests:
         """The caller and request id of each watch that is waiting for the rate limiter's decision."""
 
     def follow(self, table: SlotTable) -> None:
-        """Use ``table`` from now on to check which group stores a lock name."""
+        """Use ``table`` from now on to check which group a watch must go to."""
         self._checker = RequestChecker(table)
 
     def on_batch(self, caller: ClientConnection, kind: int, group: int, request: int, body: bytes) -> None:
@@ -307,7 +307,6 @@ class Requests:
         try:
             batch.body, decoded = self._checker.check_batch(
                 principal,
-                group,
                 batch.kind,
                 batch.body,
                 allowed=caller.kinds_allowed,
@@ -502,17 +501,20 @@ class RequestChecker:
 
     def __init__(self, table: SlotTable) -> None:
         self.version = table.version
-        self._groups = [int.from_bytes(table.groups[at : at + 2], "little") for at in range(0, 2 * SLOTS, 2)]
+        self._groups = owners_of(table)
         self._packed = [slot.to_bytes(2, "little") for slot in range(SLOTS)]
 
     def check_batch(
-        self, principal: Principal, group: int, kind: int, data: bytes, *, allowed: bytes = b"", caller: str = ""
+        self, principal: Principal, kind: int, data: bytes, *, allowed: bytes = b"", caller: str = ""
     ) -> tuple[bytes, OperationBatch]:
         """Validate a batch and return it in two forms: encoded for a group request (with its tenant and slots), and
         decoded.
 
         ``allowed`` is the result of :func:`kinds_allowed` for the principal, if it is known. ``caller`` identifies the
-        sender to the group, unless it is empty. Raises ``BadMessage``, ``TooLarge``, ``Moved`` or ``Forbidden``.
+        sender to the group, unless it is empty. Raises ``BadMessage``, ``TooLarge`` or ``Forbidden``.
+
+        Only the group checks that it has each name's slot. Rejecting the whole batch for one name would block its other
+        operations, and an SDK may repeat the batch for ever.
         """
         try:
             decoded = decode_batch(data)
@@ -537,7 +539,7 @@ class RequestChecker:
         if decoded.options or kinds.translate(None, allowed):
             check_operations(principal, kinds, decoded.names, decoded.options)
         tenant = principal.tenant
-        slots = self._slots(tenant, group, kinds, decoded.names)
+        slots = self._slots(tenant, kinds, decoded.names)
         if caller:
             return encode((tenant, slots, msgspec.Raw(data), caller)), decoded
         return encode(StampedRaw(tenant, slots, msgspec.Raw(data))), decoded
@@ -557,8 +559,8 @@ class RequestChecker:
             raise Moved(f"group {group} does not store this lock name: fetch the slot table again")
         return asked
 
-    def _slots(self, tenant: int, group: int, kinds: bytes, names: list[str]) -> bytes:
-        groups, packed = self._groups, self._packed
+    def _slots(self, tenant: int, kinds: bytes, names: list[str]) -> bytes:
+        packed = self._packed
         parts: list[bytes] = []
         for at, name in enumerate(names):
             if not name or (kinds[at] >= _CLAIM and kinds[at] in NAMING_PREFIX):
@@ -566,10 +568,7 @@ class RequestChecker:
                 continue
             if "{" in name:
                 name = tag_of(name)
-            slot = crc32(name.encode(), tenant) & _MASK
-            if groups[slot] != group:
-                raise Moved(f"group {group} does not store the lock name of operation {at}: fetch the slot table again")
-            parts.append(packed[slot])
+            parts.append(packed[crc32(name.encode(), tenant) & _MASK])
         return b"".join(parts)
 
 

@@ -92,12 +92,13 @@ async def test_partial_end_of_a_session_without_notes_has_unknown_outcome(
     monkeypatch: pytest.MonkeyPatch, ends: tuple[int, ...], error: type[HoldfastError]
 ) -> None:
     async def ask(core: object, kind: Kind, *, options: Options, group: Any) -> Answer:
-        if ends[group.number] == SILENT:
+        if ends[group.number - 1] == SILENT:
             raise Unavailable("no leader")
-        return Answer(ends[group.number], 0, 0.0, [0, ""])
+        return Answer(ends[group.number - 1], 0, 0.0, [0, ""])
 
     monkeypatch.setattr(sessions, "ask", ask)
-    core = SimpleNamespace(all_groups=lambda: [SimpleNamespace(number=number) for number in range(len(ends))])
+    groups = [SimpleNamespace(number=number) for number in (1, 2)]
+    core = SimpleNamespace(all_groups=lambda: groups, group=lambda number: groups[number - 1])
     signer = TextSigner("secret")
     operations = sessions.SessionOperations(lambda _: cast(ClientCore, core), signer, lambda _: 1000)
     asked = requests.EndSession(session=signer.sign(1, SESSION, SessionKey(bytes(16), 1000)))

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import functools
 import itertools
 import os
+from types import SimpleNamespace
 
 import pytest
 from msgspec.structs import replace
@@ -55,6 +57,8 @@ class Cluster:
     def __init__(self, node, routers):
         self.node, self.routers = node, routers
         self.down = set()
+        self.serving = None
+        """The number of groups that the session operations find in the slot table, if not all."""
         self._turns = itertools.cycle(routers)
         self.core = routers[0].operations._core_of(1)
         self.signer = routers[0].operations._sessions._signer
@@ -63,6 +67,9 @@ class Cluster:
         if group.number in self.down:
             raise Unavailable("no leader")
         return await ask(core, kind, *given, group=group, **named)
+
+    def serving_groups(self, core):
+        return range(1, 1 + (self.serving or len(core.all_groups())))
 
     async def call(self, operation, asked, request=b""):
         router = next(self._turns)
@@ -115,6 +122,7 @@ async def cluster(request, nodes, monkeypatch):
     monkeypatch.setattr(session_parts, "PATIENCE_MS_MAX", 60_000)
     for module in (session_parts, sessions):
         monkeypatch.setattr(module, "ask", cluster.ask)
+        monkeypatch.setattr(module, "serving_groups", cluster.serving_groups)
     yield cluster
     for router in cluster.routers:
         await router.close()
@@ -337,25 +345,6 @@ async def test_retry_after_an_outage_gets_the_session_that_was_created_during_it
     assert names((await session.keep()).locks) == {grant.name}
 
 
-async def test_session_uses_a_group_that_was_added_later(cluster, monkeypatch):
-    *old, new = cluster.core.all_groups()
-
-    def forget_new_group(patch):
-        for router in cluster.routers:
-            core = router.operations._core_of(1)
-            patch.setattr(core, "_all_groups", core.all_groups()[: len(old)])
-
-    with monkeypatch.context() as patch:
-        forget_new_group(patch)
-        session = await cluster.session()
-    assert new.number not in await session.parts()
-    grant = await session.acquire(new.number)
-    assert names((await session.keep()).locks) == {grant.name}
-    forget_new_group(monkeypatch)
-    with pytest.raises(Unavailable):
-        await session.keep()
-
-
 async def test_page_of_sessions_ends_before_a_group_without_a_leader(cluster, monkeypatch):
     await cluster.session()
     for router in cluster.routers:
@@ -403,3 +392,94 @@ async def test_attach_reports_a_partial_renewal_only_if_the_client_allows_it(clu
     else:
         assert second.expires_in.ToMilliseconds() <= first.expires_in.ToMilliseconds()
     await stream.aclose()
+
+
+with_four_groups = pytest.mark.parametrize("cluster", [4], indirect=True)
+
+
+async def session_from_before_growth(cluster, groups, *, has_notes=True):
+    """Create a session while the cluster seems to have only some of its groups, which it still does afterwards."""
+    cluster.serving = groups
+    session = await cluster.session()
+    if not has_notes:
+        session.rewrite(last_group=0, is_sealed=False, incarnation=b"")
+        for router in cluster.routers:
+            router.operations._sessions._formed_groups = router.operations._locks._formed_groups = groups
+    assert set(await session.parts()) == set(range(1, groups + 1))
+    return session
+
+
+@with_four_groups
+@pytest.mark.parametrize(("groups", "has_notes"), [(1, True), (3, True), (2, False)])
+async def test_router_with_an_old_table_keeps_and_ends_a_lock_in_a_new_group(cluster, groups, has_notes):
+    session = await session_from_before_growth(cluster, groups, has_notes=has_notes)
+    grant = await session.acquire(4)
+    assert names((await session.keep()).locks) == {grant.name}
+    cluster.down = {4}
+    with pytest.raises(Unavailable):
+        await session.keep()
+    cluster.down = set()
+    await session.end()
+    assert not await session.parts()
+
+
+@with_four_groups
+async def test_lock_in_a_new_group_is_not_overlooked_while_the_only_part_that_noted_it_is_down(cluster, monkeypatch):
+    session = await session_from_before_growth(cluster, 3)
+    announce = session_parts.Parts.announce
+
+    async def announce_to_group_1(parts, group):
+        cluster.down = {2, 3}
+        return await announce(parts, group)
+
+    monkeypatch.setattr(session_parts.Parts, "announce", announce_to_group_1)
+    grant = await session.acquire(4)
+    cluster.down = {1}
+    assert names((await session.keep()).locks) == {grant.name}
+
+
+@with_four_groups
+@pytest.mark.parametrize("has_notes", [True, False])
+async def test_session_grows_with_the_cluster_and_survives_an_outage_of_a_new_or_drained_group(cluster, has_notes):
+    session = await session_from_before_growth(cluster, 2, has_notes=has_notes)
+    grant = await session.acquire(2)
+    cluster.serving, cluster.down = 4, {3, 4}
+    await session.keep()
+    cluster.down = set()
+    await session.keep()
+    assert set(await session.parts()) == {1, 2, 3, 4}
+    for cluster.serving, cluster.down in ((4, {3}), (2, {4})):
+        assert names((await session.keep()).locks) == {grant.name}
+    cluster.down = {1}
+    with contextlib.nullcontext() if has_notes else pytest.raises(Unavailable):
+        await session.keep()
+
+
+@with_four_groups
+@pytest.mark.parametrize("has_notes", [True, False])
+async def test_session_is_lost_with_a_later_part_that_held_a_lock(cluster, has_notes):
+    session = await session_from_before_growth(cluster, 2, has_notes=has_notes)
+    await session.acquire(3)
+    await session.expire_in(3)
+    await session.in_group(3, Kind.OPEN, TTL_MS)  # A copy of the OPEN arrives late.
+    for attempt in (session.keep(), session.acquire(3)):
+        with pytest.raises(SessionLost):
+            await attempt
+
+
+@with_four_groups
+@pytest.mark.parametrize(("first", "second"), [(2, 4), (4, 2)])
+async def test_retry_after_the_groups_have_changed_gets_the_same_session(cluster, first, second):
+    request, cluster.serving = os.urandom(16), first
+    session = await cluster.session(request)
+    cluster.serving = second
+    retried = await cluster.session(request)
+    grant = await session.acquire(4)
+    cluster.serving = 2
+    assert names((await retried.keep()).locks) == {grant.name}
+
+
+@pytest.mark.parametrize(("owners", "serving"), [((1, 2, 3), 3), ((1, 2, 4, 5), 2)])
+def test_new_session_skips_the_groups_after_one_without_slots(owners, serving):
+    core = SimpleNamespace(all_groups=lambda: [SimpleNamespace(number=number) for number in owners])
+    assert session_parts.serving_groups(core) == range(1, serving + 1)

@@ -37,7 +37,7 @@ def checker(owner: int = 1) -> RequestChecker:
 def test_checker_adds_the_tenant_and_slots_to_a_batch_and_changes_nothing_else() -> None:
     names = ["a", "", "{tag}x", "{tag}y", "ü/ß", "{}z"]
     section = columns(names)
-    body, shape = checker().check_batch(msgspec.structs.replace(CALLER, tenant=3), 1, Msg.OPS, section)
+    body, shape = checker().check_batch(msgspec.structs.replace(CALLER, tenant=3), Msg.OPS, section)
     assert shape.client == 5
     (stamped,) = decode_group_request(b"\x91" + body)
     assert stamped.tenant == 3
@@ -47,47 +47,45 @@ def test_checker_adds_the_tenant_and_slots_to_a_batch_and_changes_nothing_else()
     assert slots[2] == slots[3]
 
 
-def test_lock_that_belongs_to_another_group_is_rejected_as_moved() -> None:
+def test_batch_with_a_name_of_another_group_is_passed_on() -> None:
     groups = [1] * SLOTS
     groups[slot_of(1, "theirs")] = 2
     table = RequestChecker(SlotTable(1, struct.pack(f"<{SLOTS}H", *groups)))
-    table.check_batch(CALLER, 2, Msg.OPS, columns(["theirs"]))
-    with pytest.raises(Moved, match="operation 1"):
-        table.check_batch(CALLER, 1, Msg.OPS, columns(["mine", "theirs"]))
+    assert table.check_batch(CALLER, Msg.OPS, columns(["mine", "theirs"]))[1].names == ["mine", "theirs"]
 
 
 def test_empty_and_oversized_batches_are_rejected() -> None:
-    checker().check_batch(CALLER, 1, Msg.OPS, columns(["a"] * OPERATIONS_PER_BATCH_MAX))
+    checker().check_batch(CALLER, Msg.OPS, columns(["a"] * OPERATIONS_PER_BATCH_MAX))
     with pytest.raises(TooLarge):
-        checker().check_batch(CALLER, 1, Msg.OPS, columns(["a"] * (OPERATIONS_PER_BATCH_MAX + 1)))
+        checker().check_batch(CALLER, Msg.OPS, columns(["a"] * (OPERATIONS_PER_BATCH_MAX + 1)))
     with pytest.raises(TooLarge):
-        checker().check_batch(CALLER, 1, Msg.OPS, columns([]))
+        checker().check_batch(CALLER, Msg.OPS, columns([]))
 
 
 @pytest.mark.parametrize("kind", [Kind.ALLOT, Kind.ANNOUNCE, Kind.GET, 0, 200])
 def test_internal_and_unknown_operation_kinds_are_rejected(kind: int) -> None:
     with pytest.raises(BadMessage, match="kind"):
-        checker().check_batch(CALLER, 1, Msg.OPS, columns(["a"], kind))
+        checker().check_batch(CALLER, Msg.OPS, columns(["a"], kind))
 
 
 def test_write_in_read_batch_is_rejected() -> None:
     with pytest.raises(BadMessage, match="kind"):
-        checker().check_batch(CALLER, 1, Msg.READ, columns(["a"], Kind.RELEASE))
-    checker().check_batch(CALLER, 1, Msg.READ, columns(["a"], Kind.GET))
+        checker().check_batch(CALLER, Msg.READ, columns(["a"], Kind.RELEASE))
+    checker().check_batch(CALLER, Msg.READ, columns(["a"], Kind.GET))
 
 
 def test_columns_of_different_length_are_refused() -> None:
     with pytest.raises(BadMessage, match="length"):
         checker().check_batch(
-            CALLER, 1, Msg.OPS, encode(OperationBatch(1, 1, b"\x03\x03", [1], ["a"], [], [], [], [], {}))
+            CALLER, Msg.OPS, encode(OperationBatch(1, 1, b"\x03\x03", [1], ["a"], [], [], [], [], {}))
         )
 
 
 @given(st.binary(max_size=300))
 def test_arbitrary_bytes_raise_only_typed_errors(data: bytes) -> None:
     try:
-        checker().check_batch(CALLER, 1, Msg.OPS, data)
-    except (BadMessage, TooLarge, Moved):
+        checker().check_batch(CALLER, Msg.OPS, data)
+    except (BadMessage, TooLarge):
         pass
 
 
@@ -105,7 +103,7 @@ def refused(principal: Principal, kind: Kind, name: str = "orders/1", options: O
     for allowed in (b"", kinds_allowed(principal)):
         try:
             message = Msg.OPS if kind in WRITES else Msg.READ
-            checker().check_batch(principal, 1, message, encode(section), allowed=allowed)
+            checker().check_batch(principal, message, encode(section), allowed=allowed)
             forbidden.append(False)
         except Forbidden:
             forbidden.append(True)
