@@ -58,8 +58,9 @@ def _withdraws_without_a_token(self: Finish) -> None:
     _SEND(self)
 
 
-async def _waits_in_one_group(self: Claim, parallel: Parallel, requests: list[Any], limit: WaitLimit) -> None:
-    await _WAIT_IN_ALL(self, parallel, requests[:1], limit)
+async def _waits_in_one_group(self: Claim, parallel: Parallel, routing: Any, limit: WaitLimit) -> None:
+    del routing.requests[1:]
+    await _WAIT_IN_ALL(self, parallel, routing, limit)
 
 
 async def _marks_expire(link: Any, kind: Kind, names: list[str], **more: Any) -> list[Answer]:

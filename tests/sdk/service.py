@@ -26,6 +26,7 @@ from holdfast.protocol.frames import (
     decode_raw_list,
     encode,
 )
+from holdfast.protocol.levels import NEWEST
 from holdfast.protocol.limits import PROTOCOL_VERSION, SLOTS
 from holdfast.protocol.messages import (
     GroupRole,
@@ -57,21 +58,22 @@ def monotonic_ms() -> float:
 class Leader:
     """A shard group with one replica and no log. Entries are applied as they arrive."""
 
-    def __init__(self, group: int, clock_ms: Callable[[], float]) -> None:
-        slots = tuple(range(GROUPS.index(group), SLOTS, len(GROUPS)))
+    def __init__(self, group: int, clock_ms: Callable[[], float], level: int = NEWEST) -> None:
+        slots = tuple(range(GROUPS.index(group), SLOTS, len(GROUPS))) if group in GROUPS else ()
+        shares = (QuotaShare(TENANT, 1, PLENTY, PLENTY, PLENTY),)
         self.group = group
-        self.machine = LockMachine(Genesis("test", group, slots, (QuotaShare(TENANT, 1, PLENTY, PLENTY, PLENTY),)))
+        self.machine = LockMachine(Genesis("test", group, slots, shares, level=level))
         self.watches = Watches(group, self.machine)
         self.asked: dict[tuple[Connection, int], WatchRequest] = {}
         self.term = 0
-        self._clock_ms = clock_ms
+        self.clock_ms = clock_ms
         self._office_ms = 0.0
         self.elect()
 
     def elect(self) -> None:
         """Start a new term, in which the leader's elapsed time starts again at zero."""
         self.term += 1
-        self._office_ms = self._clock_ms()
+        self._office_ms = self.clock_ms()
         self.machine.apply(self.machine.applied_index + 1, self.term, None)
         for (connection, request), asked in self.asked.items():
             self.watches.ask(connection, request, asked, self.term)
@@ -93,7 +95,7 @@ class Leader:
 
     @property
     def elapsed_ms(self) -> int:
-        return int(self._clock_ms() - self._office_ms)
+        return int(self.clock_ms() - self._office_ms)
 
     def apply(self, *frames: bytes) -> EntryResult:
         entry = build_entry(self.term, self.elapsed_ms, frames)

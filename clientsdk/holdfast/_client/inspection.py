@@ -49,7 +49,7 @@ async def pages(
         raise InvalidArgument(f"page must be between 1 and {LIST_PAGE_MAX}, got {page}")
     prefix_of(prefix)
     await until_ready(link)
-    for group in link.core.all_groups():
+    for group in link.core.known_groups() if kind == Kind.SESSIONS else link.core.all_groups():
         cursor = ""
         while True:
             status, _, detail = await link.ask(kind, prefix, 0, Options(cursor=cursor, limit=size), group)

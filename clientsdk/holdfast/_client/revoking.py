@@ -117,7 +117,7 @@ async def end_session(link: Connector, session_id: str, reason: str, now: bool) 
 async def _end_everywhere(link: Connector, session_id: str, options: Options) -> None:
     await until_ready(link)
     found = False
-    for group in link.core.all_groups():
+    for group in link.core.known_groups():
         with after_a_change() if found else nullcontext():
             status, _, detail = await link.ask(Kind.END, "", 0, options, group)
             if status not in (Status.OK, Status.LEASE_ENDED):

@@ -3,6 +3,9 @@
 A claim tries the shard groups one after another, in random order so that none is starved. It waits in all groups at
 once only if none has a free name. That is costly: each group may then grant a name, and all but one must be released
 again.
+
+When a new slot table changes which names belong to which group, a claim replaces the requests that are affected. The
+others keep their places in the queues.
 """
 
 from __future__ import annotations
@@ -90,25 +93,47 @@ def choice_of(names: Iterable[str] | None, prefix: str | None) -> Choice:
 
 class _Request(NamedTuple):
     group: GroupClient
-    names: list[str]
+    names: tuple[str, ...]
+
+
+_Attempts = dict[Attempt, _Request | str]
+"""The pending attempts of a claim, each with its request or with the one name that it acquires directly."""
 
 
 def _requests_for(core: ClientCore, choice: Choice) -> list[_Request]:
     """Return one request for each group involved, or several if a group's names exceed the limits of one request."""
     if choice.prefix:
         has_tag = tag_of(choice.prefix) != choice.prefix
-        return [_Request(group, []) for group in ([core.group_of(choice.prefix)] if has_tag else core.all_groups())]
-    requests: list[_Request] = []
+        return [_Request(group, ()) for group in ([core.group_of(choice.prefix)] if has_tag else core.all_groups())]
+    parts: list[tuple[GroupClient, list[str]]] = []
     filling: dict[GroupClient, tuple[list[str], int]] = {}
     for name in choice.names:
         group, size = core.group_of(name), len(name.encode()) + 1
         names, room = filling.get(group, ([], 0))
         if size > room or len(names) == CLAIM_NAMES_MAX:
             names, room = [], CLAIM_BYTES_MAX
-            requests.append(_Request(group, names))
+            parts.append((group, names))
         names.append(name)
         filling[group] = (names, room - size)
-    return requests
+    return [_Request(group, tuple(names)) for group, names in parts]
+
+
+class _Routing:
+    """The requests of one claim, according to the slot table that the claim has last looked at."""
+
+    def __init__(self, core: ClientCore, choice: Choice) -> None:
+        self._core, self._choice = core, choice
+        self._version = core.table_version
+        self.requests = _requests_for(core, choice)
+
+    def follow_table(self) -> tuple[list[_Request], list[_Request]]:
+        """Update the requests if the slot table has changed. Return those that are obsolete and those that are new."""
+        if self._version == self._core.table_version:
+            return [], []
+        self._version = self._core.table_version
+        before, after = self.requests, _requests_for(self._core, self._choice)
+        self.requests = after
+        return [each for each in before if each not in after], [each for each in after if each not in before]
 
 
 class Claiming(Recipe):
@@ -128,11 +153,16 @@ class Claiming(Recipe):
         for name in filter(None, (prefix, min(names, default=""), max(names, default=""))):
             core.check_permission(Kind.CLAIM, name, None)
         parallel = Parallel(self._step_link)
-        await parallel.acquire("claim", self._name, partial(self._claim, parallel, limit))
+        core.on_table[parallel.wake] = None
+        try:
+            await parallel.acquire("claim", self._name, partial(self._claim, parallel, limit))
+        finally:
+            del core.on_table[parallel.wake]
 
     async def _claim(self, parallel: Parallel, limit: WaitLimit) -> None:
         core = self._step_link.core
-        requests = _requests_for(core, self._choice)
+        routing = _Routing(core, self._choice)
+        requests = routing.requests
         core.rng.shuffle(requests)
         finishing, self._history.finishing = self._history.finishing, None
         if finishing is not None and core.rng.random() < SAME_GROUP_SHARE:
@@ -143,17 +173,19 @@ class Claiming(Recipe):
             (skipped if self._is_skipped(request.group) else promising).append(request)
         try:
             if limit.only_tries:
-                await self._try_each(parallel, promising + skipped, limit)
+                await self._try_each(parallel, routing, promising + skipped, limit)
                 return
             if len(requests) > 1:
                 with contextlib.suppress(LockTimeout, Unavailable, Throttled, QuotaExceeded):
-                    await self._try_each(parallel, promising, limit)
+                    await self._try_each(parallel, routing, promising, limit)
                     return
-            await self._wait_in_all(parallel, requests, limit)
+            await self._wait_in_all(parallel, routing, limit)
         except Unavailable as error:
             raise Unavailable(f"could not claim {self._name!r}; nothing is held: {core.trouble}") from error
 
-    async def _try_each(self, parallel: Parallel, requests: list[_Request], limit: WaitLimit) -> None:
+    async def _try_each(
+        self, parallel: Parallel, routing: _Routing, requests: list[_Request], limit: WaitLimit
+    ) -> None:
         """Try the groups one after another without queueing, and keep the first name that is granted.
 
         Raise ``LockTimeout`` if every name is taken. If no name was granted and a group failed, raise that group's
@@ -161,13 +193,17 @@ class Claiming(Recipe):
         """
         clock = self._step_link.core.clock
         untried: deque[_Request | str] = deque(requests)
-        attempts: list[Attempt] = []
+        attempts: _Attempts = {}
         failure: BaseException | None = None
         slow_at_ms = 0.0
         try:
             while not self._keep_one(attempts):
+                obsolete, new = routing.follow_table()
+                if obsolete or new:
+                    _give_up(attempts, obsolete)
+                    untried = deque(request for request in (*untried, *new) if request not in obsolete)
                 for attempt in [attempt for attempt in attempts if attempt.done()]:
-                    attempts.remove(attempt)
+                    del attempts[attempt]
                     attempt.hold.give_up()
                     if not isinstance(attempt.error, LockTimeout):
                         failure = failure or _failure_of(attempt)
@@ -180,7 +216,7 @@ class Claiming(Recipe):
                 for attempt in attempts:
                     self._skip(attempt.hold.group, SLOW_SKIPPED_MS)
                 if untried and (limit.only_tries or not limit.is_over):
-                    attempts.append(self._attempt(parallel, untried.popleft(), 0))
+                    self._start(parallel, attempts, untried.popleft(), 0)
                     slow_at_ms = clock() + min(SLOW_MS, limit.left_ms or SLOW_MS)
                 elif attempts and limit.only_tries:
                     slow_at_ms = inf
@@ -189,27 +225,34 @@ class Claiming(Recipe):
         finally:
             self._give_back_others(attempts)
 
-    async def _wait_in_all(self, parallel: Parallel, requests: list[_Request], limit: WaitLimit) -> None:
-        attempts = [self._attempt(parallel, request, limit.left_ms) for request in requests]
+    async def _wait_in_all(self, parallel: Parallel, routing: _Routing, limit: WaitLimit) -> None:
+        attempts: _Attempts = {}
         try:
+            routing.follow_table()
+            for request in routing.requests:
+                self._start(parallel, attempts, request, limit.left_ms)
             while not self._keep_one(attempts):
-                at = next((at for at, attempt in enumerate(attempts) if attempt.done()), None)
-                if at is None:
+                obsolete, new = routing.follow_table()
+                _give_up(attempts, obsolete)
+                for request in new:
+                    self._start(parallel, attempts, request, limit.left_ms)
+                ended = next((attempt for attempt in attempts if attempt.done()), None)
+                if ended is None:
                     await parallel.change()
                     continue
-                error = _failure_of(attempts[at])
+                error = _failure_of(ended)
                 if isinstance(error, LockTimeout):
                     if limit.seconds is not None:
                         raise LockTimeout(self._name, limit.seconds)
                 elif limit.is_over or not _can_go_on(error, attempts):
                     raise error
-                attempts[at].hold.give_up()
-                attempts[at] = self._attempt(parallel, requests[at], limit.left_ms)
+                ended.hold.give_up()
+                self._start(parallel, attempts, attempts.pop(ended), limit.left_ms)
         finally:
             self._give_back_others(attempts)
 
-    def _attempt(self, parallel: Parallel, request: _Request | str, wait_ms: int) -> Attempt:
-        return Attempt(parallel, self._hold_for(request, wait_ms), is_relied_on=self._is_relied_on)
+    def _start(self, parallel: Parallel, attempts: _Attempts, request: _Request | str, wait_ms: int) -> None:
+        attempts[Attempt(parallel, self._hold_for(request, wait_ms), is_relied_on=self._is_relied_on)] = request
 
     def _hold_for(self, request: _Request | str, wait_ms: int) -> Hold:
         if isinstance(request, str):
@@ -218,7 +261,7 @@ class Claiming(Recipe):
         prefix = self._choice.prefix or _common_prefix(request.names)
         return ClaimHold(self._step_link.core, request.group, prefix, self._ttl_ms, wait_ms, options)
 
-    def _keep_one(self, attempts: list[Attempt]) -> bool:
+    def _keep_one(self, attempts: _Attempts) -> bool:
         held = [attempt.hold for attempt in attempts if attempt.is_held]
         for hold in held:
             self._history.skipped.pop((self._choice.prefix, hold.group.number), None)
@@ -226,7 +269,7 @@ class Claiming(Recipe):
             self._adopt(held[0])
         return bool(held)
 
-    def _give_back_others(self, attempts: list[Attempt]) -> None:
+    def _give_back_others(self, attempts: _Attempts) -> None:
         for attempt in attempts:
             if attempt.hold is not self._hold:
                 attempt.hold.give_up()
@@ -241,7 +284,14 @@ class Claiming(Recipe):
             self._history.skipped[self._choice.prefix, group.number] = self._step_link.core.clock() + for_ms
 
 
-def _common_prefix(names: list[str]) -> str:
+def _give_up(attempts: _Attempts, requests: list[_Request]) -> None:
+    """Cancel and remove the attempts that were made for these requests."""
+    for attempt in [attempt for attempt, request in attempts.items() if request in requests]:
+        del attempts[attempt]
+        attempt.hold.give_up()
+
+
+def _common_prefix(names: tuple[str, ...]) -> str:
     lowest, highest = min(names), max(names)
     return lowest[: next((at for at, letter in enumerate(lowest) if letter != highest[at]), len(lowest))]
 
@@ -251,7 +301,7 @@ def _failure_of(attempt: Attempt) -> BaseException:
     return attempt.error or LockLost(hold.name, hold.token, hold.reason, hold.text)
 
 
-def _can_go_on(error: BaseException, attempts: list[Attempt]) -> bool:
+def _can_go_on(error: BaseException, attempts: _Attempts) -> bool:
     """Return whether to keep waiting after ``error``. A group that is down does not end the wait in other groups."""
     if isinstance(error, Unavailable):
         return any(attempt.hold.state is WAITING for attempt in attempts)

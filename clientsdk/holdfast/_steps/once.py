@@ -45,7 +45,7 @@ class Starting(Recipe):
             if mark.kind == MarkKind.WINDOW:
                 self._check_due(mark.value)
         try:
-            await self._take_by_name(limit)
+            await self._take_the_lock(limit)
         except LockTimeout:
             raise NotDue(self._name, running=True) from None
         self._find_window()
@@ -58,6 +58,15 @@ class Starting(Recipe):
             if self._record.value > self._window_ms:
                 await self._mark(self._record.value, limit.left_ms)
         self._check_held()
+
+    async def _take_the_lock(self, limit: WaitLimit) -> None:
+        try:
+            await self._take_by_name(limit)
+        except LockTimeout:
+            if not self._hold.was_postponed:
+                raise
+            # The wait ended while the name was moving. That does not show that the job is running elsewhere.
+            await self._take_by_name(WaitLimit(self._step_link, 0))
 
     def _find_window(self) -> None:
         self._called_ms = int(self._step_link.wall_ms())

@@ -16,13 +16,13 @@ from rich.table import Table
 from holdfast._transport import confinement
 from holdfast.cluster import ClusterStatus, GroupStatus, NodeStatus, fetch_status
 from holdfast.cluster.status import Percentiles, RouterStatus
+from holdfast.protocol.messages import META_GROUP
 from holdfast.servers.health import CATCH_UP_S, Finding, day_of, find_behind, find_troubles, find_warnings, replicas_of
 
 from . import credentials
 from .exits import Exit
 from .output import Json, note, print_json
 
-META_GROUP = 0
 LOOK_AGAIN_S = 0.15
 """The delay between status polls. It is longer than the time for which routers cache the nodes' status."""
 COLUMNS = (

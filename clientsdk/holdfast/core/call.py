@@ -6,7 +6,7 @@ from typing import Any
 
 from msgspec import Struct
 
-from holdfast.errors import ClientClosed, HoldfastError, OutcomeUnknown, Unavailable
+from holdfast.errors import ClientClosed, HoldfastError, OutcomeUnknown
 from holdfast.protocol.frames import FIRST_READ, REFUSABLE, Kind, Options, Status, is_priority
 from holdfast.protocol.levels import COORDINATING
 
@@ -15,7 +15,7 @@ from .client import ClientCore
 from .lease import ELSEWHERE_MS, GroupClient, valid_until
 from .order import ORDERED
 from .read_channel import earlier_write_unanswered
-from .refusals import level_refusal, share_pause_ms
+from .refusals import level_refusal, not_served, share_pause_ms
 from .runtime import Waiter, fail, settle
 from .trace import TraceContext
 
@@ -49,7 +49,7 @@ class Call:
     """
 
     __slots__ = (
-        "_core", "_deadline_ms", "_group", "_kind", "_lease", "_name", "_options", "_ordered_by", "_token", "_trace",
+        "_core", "_deadline_ms", "_group", "_is_ordered", "_kind", "_lease", "_name", "_options", "_token", "_trace",
         "_ttl_ms", "_waiter",
     )  # fmt: skip
 
@@ -77,19 +77,22 @@ class Call:
         self._lease = REFUSABLE if kind == Kind.WITHDRAW and not token else lease
         self._trace = trace
         self._deadline_ms = core.clock() + core.timeout_ms
-        self._ordered_by: WriteChannel | None = None
-        """The channel that orders this call with other writes to the same name."""
-        if kind in ORDERED and not is_priority(kind, options, token=token):
-            self._issue_in_order((group or core.group_of(name)).writes)
+        self._is_ordered = kind in ORDERED and not is_priority(kind, options, token=token)
+        if self._ordered_by is not None:
+            self._issue_in_order(self._ordered_by)
         else:
             self.issue()
+
+    @property
+    def _ordered_by(self) -> WriteChannel | None:
+        """The channel that orders this call with other writes to the same name. It changes if the name's slot moves."""
+        return self._core.group_of(self._name).writes if self._is_ordered else None
 
     @property
     def is_abandoned(self) -> bool:
         return self._waiter.done()
 
     def _issue_in_order(self, channel: WriteChannel) -> None:
-        self._ordered_by = channel
         channel.order.enter(self._name, self, self._kind)
         channel.issue_in_order(self._name)
         if channel.order.is_waiting(self._name, self):
@@ -106,7 +109,7 @@ class Call:
         self._leave_order()
 
     def _leave_order(self) -> None:
-        channel, self._ordered_by = self._ordered_by, None
+        channel, self._is_ordered = self._ordered_by, False
         if channel is not None:
             channel.order.leave(self._name, self)
             channel.issue_in_order(self._name)
@@ -137,8 +140,8 @@ class Call:
             at_once = status == _UNREGISTERED and kind < FIRST_READ
             self._repeat_after(0.0 if at_once else ELSEWHERE_MS)
         elif status == _MOVED:
-            timeout_s = self._core.timeout_ms / 1000
-            self._fail(Unavailable(f"could not determine the holder of lock {self._name!r} within {timeout_s:g} s"))
+            action = "determine the holder of" if kind >= FIRST_READ else "change"
+            self._fail(not_served(f"could not {action} lock {self._name!r}", self._core.timeout_ms, detail))
         else:
             settle(self._waiter, self.result(status, token, deadline_ms, detail, sent_ms))
             self._leave_order()

@@ -21,6 +21,7 @@ from .read_channel import SHARED_TIME, ReadChannel
 from .runtime import Runtime
 
 _UNREGISTERED: Final = int(Status.UNREGISTERED)
+_MOVED: Final = int(Status.MOVED)
 
 
 class WriteChannel(ReadChannel):
@@ -74,6 +75,16 @@ class WriteChannel(ReadChannel):
     def is_next(self, batch: Batch | None) -> bool:
         """Return whether an operation that is issued now would join ``batch``."""
         return batch is not None and batch is self._open and not batch.full
+
+    def pass_order(self, name: str, owner: WriteChannel) -> None:
+        """Let ``owner`` keep the pending writes to ``name`` in order, because the name now belongs to its group."""
+        if owner is self:
+            return
+        owner.order.lines[name] = self.order.lines.pop(name)
+        parked = self._parked.pop(name, None)
+        if parked is not None:
+            for caller, kind in zip(parked.callers, parked.kinds, strict=True):
+                caller.answered(kind, _MOVED, 0, 0, None, 0, 0.0)
 
     def registered(self, client: int) -> None:
         """Switch to a new client number and restart the sequence numbers.

@@ -8,27 +8,32 @@ from __future__ import annotations
 from functools import partial
 from typing import Any, Final
 
-from holdfast.protocol.frames import SDK_HELD, Kind, Options, Status
-from holdfast.protocol.levels import COORDINATING
+from holdfast.protocol.frames import FOLLOWS_TABLE, FOLLOWS_TABLE_UNHELD, Kind, Options, Reason, Status
+from holdfast.protocol.levels import COORDINATING, HARDENED
 
 from .client import ClientCore
 from .lease import ELSEWHERE_MS, GroupClient
-from .lock import OK, Hold
+from .lock import OK, WAITING, Hold
 from .refusals import level_refusal
 
 CLAIM: Final = int(Kind.CLAIM)
 
 
 class ClaimHold(Hold):
-    """A single-use hold for one of the locks named in ``options.cursor``, or for any offered lock if that is empty."""
+    """A single-use hold for one of the locks named in ``options.cursor``, or for any offered lock if that is empty.
 
-    __slots__ = ("_deadline_ms", "_home", "_prefix", "unsure")
+    The hold stays with its group. Its user must replace it when a new slot table assigns the names to other groups.
+    """
+
+    __slots__ = ("_deadline_ms", "_home", "_level", "_prefix", "unsure")
 
     def __init__(
         self, core: ClientCore, group: GroupClient, prefix: str, ttl_ms: int, wait_ms: int, options: Options
     ) -> None:
         super().__init__(core, "", ttl_ms, wait_ms, options, None, True)
         self._home = group
+        self._level = 0
+        """The group's level when the claim was last sent."""
         self._prefix = prefix
         self._deadline_ms = core.clock() + core.timeout_ms
         self.unsure: list[str] = []
@@ -46,7 +51,11 @@ class ClaimHold(Hold):
             else:
                 self._fail(error)
             return
-        mark = 0 if self._listener is None else SDK_HELD
+        self._level = group.level
+        mark = FOLLOWS_TABLE
+        if self._listener is None:
+            # Below level 5, any token other than 0 means that a lock object relies on the grant.
+            mark = FOLLOWS_TABLE_UNHELD if group.level >= HARDENED else 0
         batch = group.writes.call(self, CLAIM, self._prefix, 0, mark, self.ttl_ms, wait_ms, self.options)
         self._batch, self._at = batch, len(batch.callers) - 1
         if self.trace is not None:
@@ -61,6 +70,14 @@ class ClaimHold(Hold):
             names = self.options.cursor.split("\n")
             self.unsure = [names[at] for at in detail[3]]
         super().answered(kind, status, token, deadline_ms, detail, seq, sent_ms)
+        if self.state is WAITING and self._level < HARDENED <= self.group.level:
+            # The group counts a claim from before its upgrade as one that ignores the slot table, and would keep all
+            # its slots for it. Tickets are queried after each new level, so a response always leads here.
+            self.lease_ended(Reason.NONE, "")
+
+    def ticket_ended(self, reason: Reason, text: str = "") -> None:
+        # A claim has no duplicates. The group cancels it only if it took it for a claim that ignores the slot table.
+        super().ticket_ended(Reason.NONE if reason == Reason.CANCELLED else reason, text)
 
     def granted(self, token: int, name: str) -> None:
         self.name = name

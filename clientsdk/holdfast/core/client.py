@@ -14,7 +14,7 @@ from holdfast.errors import ClientClosed, Forbidden, HoldfastError, Unavailable
 from holdfast.protocol.errors import Code
 from holdfast.protocol.frames import Kind, Options, Reason, decode_events
 from holdfast.protocol.limits import SLOTS
-from holdfast.protocol.messages import Msg, SlotTable, decode_refusal, decode_roles, decode_table
+from holdfast.protocol.messages import META_GROUP, Msg, SlotTable, decode_refusal, decode_roles, decode_table
 from holdfast.protocol.names import slot_of
 from holdfast.protocol.permissions import check_operations, kinds_allowed
 from holdfast.protocol.tenants import KeyRole, Principal
@@ -132,6 +132,8 @@ class ClientCore(Runtime):
         """Whether the slot table has arrived, so that operations can be routed."""
         self.awaiting: dict[Waiter, None] = {}
         """The waiters to complete when the slot table arrives."""
+        self.on_table: dict[Callable[[], None], None] = {}
+        """The callbacks to run after each change of the slot table."""
         self._statuses: dict[int, Waiter] = {}
         self.watches: dict[RegisteredWatch, None] = {}
         self.watched_names = 0
@@ -155,6 +157,10 @@ class ClientCore(Runtime):
     def all_groups(self) -> list[GroupClient]:
         """Return every group that owns a slot."""
         return self._all_groups
+
+    def known_groups(self) -> list[GroupClient]:
+        """Return every lock group in ascending order, including those without slots, which may still have sessions."""
+        return [self.groups[number] for number in sorted(self.groups)]
 
     def _active_groups(self) -> list[GroupClient]:
         """Return the groups in :attr:`active`, in ascending order."""
@@ -355,8 +361,8 @@ class ClientCore(Runtime):
                 watching.answered(request, body)
         elif kind == Msg.ROLES:
             for role in decode_roles(body):
-                if role.group in self.groups:
-                    self.groups[role.group].role(role)
+                if role.group != META_GROUP:
+                    self.group(role.group).role(role)
         elif kind == Msg.STATUS:
             settle(self._statuses.pop(request, None), body)
         elif kind == Msg.DEADLOCK and self.on_deadlock is not None:
@@ -367,8 +373,13 @@ class ClientCore(Runtime):
         numbers, self._owners = _layout(table.groups)
         self._all_groups = [self.group(number) for number in numbers]
         self.ready = True
-        for watch in self.watches:
+        for group in self.known_groups():
+            for name in list(group.writes.order.lines):
+                group.writes.pass_order(name, self.group_of(name).writes)
+        for watch in list(self.watches):
             watch.place()
+        for callback in list(self.on_table):
+            callback()
         for waiter in self.awaiting:
             settle(waiter)
 

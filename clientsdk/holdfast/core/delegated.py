@@ -13,6 +13,8 @@ from __future__ import annotations
 
 from typing import Any, Final, Protocol, cast
 
+from msgspec.structs import replace
+
 from holdfast.protocol.errors import HoldfastError, Rejected
 from holdfast.protocol.frames import LEFT, SDK_HELD, HeldRow, Kind, Options
 from holdfast.protocol.levels import DELEGATING
@@ -102,6 +104,9 @@ class DelegatedHold(Hold):
     ) -> None:
         if kind == ACQUIRE and status == OK and isinstance(detail, int):
             self.last_token, self._since_ms = detail, self.core.now_ms
+        elif status == MOVED and kind == ACQUIRE and self.process_number:
+            # The next attempt may go to a group that does not know the process by its number.
+            self.options = replace(self.options or Options(), change=self.process)
         super().answered(kind, status, token, deadline_ms, detail, seq, sent_ms)
 
     # Local grants.

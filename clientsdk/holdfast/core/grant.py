@@ -280,7 +280,8 @@ class Grant(AbstractHold):
         elif status == MOVED:
             self.core.repeat_after(ELSEWHERE_MS, self._release_again)
         elif status == Status.NOT_HELD and self._waiter is not None and self._released_from is not None:
-            LossQuery(self.group, self.name, self._released_from.number, self.token, self._released_too_late)
+            lease = self._released_from  # If the slot has moved since, only the lease's own group knows the reason.
+            LossQuery(lease.group, self.name, lease.number, self.token, self._released_too_late)
         else:
             self._released()
 

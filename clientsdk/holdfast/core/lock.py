@@ -50,7 +50,7 @@ from .grant import (
     State,
 )
 from .lease import ELSEWHERE_MS, NO_REASON, RELEASE, TICKETS, reason_of
-from .refusals import refusal, share_pause_ms, timed_out, too_old
+from .refusals import not_served, postponed_pause_ms, refusal, share_pause_ms, timed_out, too_old
 from .runtime import RETRY_MS_MAX, Waiter, fail
 from .saved import SavedHold
 
@@ -87,7 +87,8 @@ class Hold(Grant):
     """
 
     __slots__ = (
-        "_at", "_attempt", "_batch", "_has_taken", "_out_of_share", "_wait_until_ms", "session", "wait_ms",
+        "_at", "_attempt", "_batch", "_has_taken", "_out_of_share", "_postponed", "_wait_until_ms", "session",
+        "wait_ms",
     )  # fmt: skip
 
     def __init__(
@@ -109,6 +110,8 @@ class Hold(Grant):
         self._out_of_share = 0
         """The number of attempts that were rejected because the shard group's share of the tenant's quota was used
         up."""
+        self._postponed: tuple[float, object] | None = None
+        """While the acquire keeps getting ``MOVED``, the time of the first such response and the detail of the last."""
         self._attempt = 0
         """The number of the current attempt. A timer of an earlier attempt must not affect a later one."""
         self._batch: Batch | None = None
@@ -138,6 +141,7 @@ class Hold(Grant):
         self.reason, self.text, self.token = NO_REASON, "", 0
         self._has_taken = False
         self._out_of_share = 0
+        self._postponed = None
         # Even a non-blocking acquire may wait for negative caches, and its event may be lost. Limit it to the timeout.
         limit_ms = self.wait_ms or self.core.timeout_ms
         self._wait_until_ms = self.core.clock() + limit_ms if limit_ms < WAIT_MS_MAX else inf
@@ -227,6 +231,9 @@ class Hold(Grant):
 
         A non-blocking caller gets :class:`Unavailable`, because :class:`LockTimeout` would mean that the lock is held.
         """
+        if self._postponed is not None and not self.wait_ms:
+            subject = f"could not acquire {f'lock {self.name!r}' if self.name else 'a lock'}"
+            return not_served(subject, self.core.timeout_ms, self._postponed[1])
         if self.wait_ms or self._is_steal:
             return LockTimeout(self.name, self.wait_s)
         if self._batch is not None and isinstance(error := self.group.writes.deadline_error(self._batch), Throttled):
@@ -250,6 +257,19 @@ class Hold(Grant):
     def was_out_of_share(self) -> bool:
         """Whether the latest acquire was retried because its shard group had used up its share of a quota."""
         return self._out_of_share > 0
+
+    @property
+    def was_postponed(self) -> bool:
+        """Whether the latest acquire was still getting ``MOVED`` when it ended, so that the lock may well be free."""
+        return self._postponed is not None
+
+    def _postpone(self, detail: object) -> None:
+        """Schedule a retry after ``MOVED``. The retry goes to the group that owns the name by then."""
+        now_ms = self.core.now_ms
+        since_ms = now_ms if self._postponed is None else self._postponed[0]
+        self._postponed = (since_ms, detail)
+        pause_ms = postponed_pause_ms(now_ms - since_ms, self._wait_until_ms - now_ms)
+        self.core.after(pause_ms, partial(self._retry_attempt, self._attempt))
 
     def _retry_for_quota(self, status: int) -> bool:
         """Schedule a retry if the shard group may get a larger share of the quota in time. Return whether it was
@@ -324,8 +344,10 @@ class Hold(Grant):
             self._held(token)
         elif status == QUEUED:
             self._queued(seq, sent_ms, deadline_ms)
-        elif status in (MOVED, Status.UNREGISTERED):
-            self.core.after(ELSEWHERE_MS if status == MOVED else 0.0, partial(self._retry_attempt, self._attempt))
+        elif status == MOVED:
+            self._postpone(detail)
+        elif status == Status.UNREGISTERED:
+            self.core.after(0.0, partial(self._retry_attempt, self._attempt))
         else:
             self._refused(status, detail)
         if self.group.early:
@@ -345,6 +367,7 @@ class Hold(Grant):
             self.query_ticket()
 
     def _refused(self, status: int, detail: Any) -> None:
+        self._postponed = None
         if status == Status.INVALID and detail == NO_TREE_MODES:
             # An unknown mode, unlike an unknown kind, does not fail its batch, so it is sent at any level. Trust the
             # response, because the level that the client knows may differ from the one that rejected the request.
@@ -394,6 +417,7 @@ class Hold(Grant):
 
     def _queued(self, seq: int, sent_ms: float, deadline_ms: int) -> None:
         self.state = WAITING
+        self._postponed = None
         self._has_taken = self._is_steal
         if self.session is None:
             self.lease = PlainLease(self, seq, sent_ms, deadline_ms)

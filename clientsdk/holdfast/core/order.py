@@ -48,7 +48,7 @@ class _Line:
 
 
 class WriteOrder:
-    """The ordered writes of one client to one group."""
+    """The ordered writes of one client to the names that one group owns, according to the client's slot table."""
 
     def __init__(self) -> None:
         self.lines: dict[str, _Line] = {}

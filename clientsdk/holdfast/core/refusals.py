@@ -23,7 +23,8 @@ from holdfast.errors import (
 from holdfast.protocol.frames import PROCESS_MARK, Status
 from holdfast.protocol.process_info import unpack_process
 
-from .lease import GroupClient, reason_of
+from .lease import ELSEWHERE_MS, GroupClient, reason_of
+from .runtime import RETRY_MS_MAX
 
 _LIMITS = {
     Status.TOO_MANY_WAITERS: "waiters_per_lock",
@@ -53,6 +54,28 @@ def share_pause_ms(status: int, asked: int, rng: Random) -> float | None:
     if status not in SHARED_OUT or asked >= len(SHARE_PAUSES_MS):
         return None
     return SHARE_PAUSES_MS[asked] * rng.uniform(1.0, 1.25)
+
+
+POSTPONED_SHARE: Final = 8
+"""An acquire that keeps getting ``MOVED`` pauses for ``1 / POSTPONED_SHARE`` of the time that has passed so far."""
+
+
+def postponed_pause_ms(postponed_ms: float, left_ms: float) -> float:
+    """Return the pause before retrying an acquire that has been getting ``MOVED`` for ``postponed_ms``.
+
+    Every retry is a write, and a restored cluster may stay closed for minutes, so the pause grows. It shrinks again
+    towards the end of the ``left_ms`` that the caller has, so that the last attempt is made just before that end.
+    """
+    return max(min(postponed_ms / POSTPONED_SHARE, RETRY_MS_MAX, left_ms / 2), ELSEWHERE_MS)
+
+
+def not_served(subject: str, timeout_ms: float, detail: object) -> Unavailable:
+    """Return the error for an operation that got ``MOVED`` until its deadline. ``detail`` is from the last response."""
+    if isinstance(detail, int):
+        cause = f"the cluster has been restored from a backup, and stays closed for another {detail / 1000:.0f} s"
+    else:
+        cause = "its name is moving to another shard group, or an agent that holds it has not responded"
+    return Unavailable(f"{subject} within {timeout_ms / 1000:g} s: {cause}. Try again later")
 
 
 def too_old() -> VersionMismatch:

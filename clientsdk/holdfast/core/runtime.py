@@ -156,8 +156,10 @@ class Runtime:
 
     def after(self, delay_ms: float, callback: Callable[[], None]) -> None:
         """Run the callback after a delay. Use this for rare timers; leases and waits use a :class:`Wheel`."""
+        self._at(self.clock() + delay_ms, callback)
+
+    def _at(self, due_ms: float, callback: Callable[[], None]) -> None:
         self._tiebreak += 1
-        due_ms = self.clock() + delay_ms
         heappush(self._later, (due_ms, self._tiebreak, callback))
         self.wake(due_ms)
 
@@ -165,10 +167,11 @@ class Runtime:
         """Retry an operation after a delay.
 
         The operation is counted in :attr:`repeats` meanwhile, because it would be lost if the client's state were
-        saved.
+        saved. The delay counts from the arrival of the current message, so operations that had one response and the
+        same delay are sent again together, and stay in order.
         """
         self.repeats += 1
-        self.after(delay_ms, partial(self._repeat, send))
+        self._at(self.now_ms + delay_ms, partial(self._repeat, send))
 
     def _repeat(self, send: Callable[[], None]) -> None:
         self.repeats -= 1

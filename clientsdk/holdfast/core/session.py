@@ -53,6 +53,9 @@ class SessionCore:
     def ask(self, hold: Hold, wait_ms: int) -> None:
         """Send the hold's acquire as soon as the session has a lease in the hold's group."""
         part = self._part(hold.group)
+        if hold.lease is not None and hold.lease is not part:
+            # The acquire is repeated under another lease, because its slot has moved or its lease was ending.
+            hold.lease.detach(hold)
         hold.lease = part
         part.ask(hold, wait_ms)
 
@@ -76,7 +79,6 @@ class SessionCore:
         if self._parts.get(part.group.number) is part:
             del self._parts[part.group.number]
         for hold, wait_ms in deferred:
-            part.forget(hold)
             self.ask(hold, wait_ms)
 
     def refusal(self) -> HoldfastError:
@@ -427,10 +429,6 @@ class SessionPart(LockLease):
             self.session.reopen(self, wanted)
         else:
             self.session.drop(self)
-
-    def forget(self, hold: Hold) -> None:
-        """Remove a hold that is moving to another of the session's leases."""
-        self._users.pop(hold, None)
 
     def _end_again(self) -> None:
         # Retry without a time limit. The clock of a group without a leader stops, so the lease may still exist there

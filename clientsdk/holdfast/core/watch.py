@@ -3,11 +3,15 @@
 The service pushes the names that have changed. It sends *fresh* whenever the client may have missed a change: at the
 start, and after a change of leader, router or slot table. The client then reads all watched names again, with
 linearizable reads.
+
+A watch accepts the state of a name only from the group that owns it according to the client's slot table. In any other
+group, the name looks free.
 """
 
 from __future__ import annotations
 
 from collections import OrderedDict
+from functools import partial
 from hashlib import blake2b
 from typing import Any, Final
 
@@ -31,6 +35,7 @@ CROWDED_RETRY_MS: Final = 1000
 UNREAD_BYTES_MAX: Final = 64 << 20
 """The limit on a router's memory for changes that one tenant's watchers have not read yet."""
 _ROW_BYTES: Final = 320
+_DIGEST_BYTES: Final = 16
 
 
 def _size_of(view: LockView) -> int:
@@ -56,16 +61,15 @@ def _digest(view: LockView) -> bytes:
     """Return a digest of a lock's state, for detecting changes.
 
     Ages and remaining times are left out, because they change constantly. A watch stores one digest for each lock that
-    it has reported.
+    it has reported. The digest of a lock with marks is longer than ``_DIGEST_BYTES``.
     """
     holders = [
         (row.token, row.mode, row.permits, row.session, row.metadata, row.why, row.leaving, row.count, row.delegated)
         for row in view.holders
     ]
     marks = [(mark.kind, mark.value) for mark in view.marks]
-    return blake2b(
-        encode([view.capacity, view.waiters, view.closed_ms > 0, view.held, holders, marks]), digest_size=16
-    ).digest()
+    state = encode([view.capacity, view.waiters, view.closed_ms > 0, view.held, holders, marks])
+    return blake2b(state, digest_size=_DIGEST_BYTES + bool(marks)).digest()
 
 
 _FREE: Final = _digest(LockView("", 0, 0, []))
@@ -117,11 +121,15 @@ class Watch:
         if not self.core.ready:
             return  # This method is called again when the slot table arrives.
         groups = self.core.all_groups() if self.prefix else [self.core.group_of(self.target)]
-        numbers = [group.number for group in groups]
         known = {part.group: part for part in self._parts}
-        for number in sorted(known.keys() - set(numbers)):
-            known[number].leave()
-        self._parts = [known[number] if number in known else _Part(self, number) for number in numbers]
+        parts = {group.number: known.get(group.number) or _Part(self, group.number) for group in groups}
+        self._parts = list(parts.values())
+        for part in known.values():
+            part.pass_on_moved(parts)
+            if part.group not in parts:
+                part.leave()
+        for part in self._parts:
+            part.catch_up()
 
     def connected(self) -> None:
         """Subscribe again over a new connection, whose router does not know this watch."""
@@ -170,6 +178,9 @@ class _Part:
         """The locks for which a change was pushed since the current read started. The read may return older states for
         them."""
         self._reading: _Reading | None = None
+        self._is_behind = False
+        """Whether the group must be read again after the next slot table, because names may have moved to it."""
+        self._has_left = False
         self.ask()
 
     def ask(self) -> None:
@@ -188,8 +199,25 @@ class _Part:
     def leave(self) -> None:
         """Unsubscribe from this shard group, and forget the locks that were reported from it."""
         self.end()
+        self._has_left = True
         self._core.watched_names -= len(self._reported)
         self._reported.clear()
+
+    def pass_on_moved(self, parts: dict[int, _Part]) -> None:
+        """Give the digests of the locks that now belong to other groups to the ``parts`` of those groups."""
+        for name in [name for name in self._reported if not self._owns(name)]:
+            owner = parts[self._core.group_of(name).number]
+            owner._reported[name] = self._reported.pop(name)
+            owner._is_behind = True
+
+    def catch_up(self) -> None:
+        """Read the group again if it has gained reported locks, or has shown locks before the table gave them to it."""
+        is_behind, self._is_behind = self._is_behind, False
+        if is_behind and (self.is_read or self._reading is not None):
+            self._read()
+
+    def _owns(self, name: str) -> bool:
+        return self._core.group_of(name).number == self.group
 
     def _forget(self) -> None:
         self._core.stop_watching(self._request)
@@ -209,7 +237,7 @@ class _Part:
         for view in pushed.views:
             if self._reading is not None:
                 self._pushed.add(view.name)
-                if not self._reading.cursor:
+                if not (self._reading.cursor or self._reading.unlisted):
                     self._reading.held_back[view.name] = view
                     continue
             self._see(view)
@@ -223,8 +251,7 @@ class _Part:
             self._watch.end(refused.error())
 
     def _again(self) -> None:
-        if self._watch.lives and not self._request:
-            self._watch.place()
+        if not self._has_left and not self._request:
             self.ask()
 
     # Reading all watched names.
@@ -261,11 +288,34 @@ class _Part:
         if page.cursor:
             self._issue(reading)
         else:
-            # A name that was reported earlier but is no longer listed has become free.
-            for name in [name for name in self._reported if name not in reading.seen and name not in self._pushed]:
+            self._handle_unlisted(reading)
+
+    def _handle_unlisted(self, reading: _Reading) -> None:
+        """Report the locks that were reported earlier but are no longer listed.
+
+        Such a lock has become free. But if it had marks, it may instead have moved with them, ahead of the new slot
+        table. It is then read by its name, from whichever group has it.
+        """
+        for name in [name for name in self._reported if name not in reading.seen and name not in self._pushed]:
+            if len(self._reported.get(name, b"")) > _DIGEST_BYTES:
+                reading.unlisted.add(name)
+                self._look_up(reading, name)
+            else:
                 self._see(LockView(name, 0, 0, []))
-            self.is_read = True
+        self.is_read = True
+        if not reading.unlisted:
             self._reading = None
+
+    def _look_up(self, reading: _Reading, name: str) -> None:
+        if reading is self._reading:
+            Call(self._core, _Lookup(self, reading, name), int(Kind.GET), name)
+
+    def looked_up(self, reading: _Reading, view: LockView) -> None:
+        if reading is self._reading:
+            self._found(reading, [view])
+            reading.unlisted.discard(view.name)
+            if not reading.unlisted:
+                self._reading = None
 
     def _found(self, reading: _Reading, views: list[LockView]) -> None:
         held_back, reading.held_back = reading.held_back, {}
@@ -275,16 +325,20 @@ class _Part:
             if view.name not in self._pushed:
                 self._see(view)
 
-    def failed(self, reading: _Reading, error: BaseException) -> None:
+    def failed(self, reading: _Reading, error: BaseException, name: str = "") -> None:
+        """Retry a request of the read, or end the watch. ``name`` is given if an unlisted lock was being looked up."""
         if reading is not self._reading:
             return
         if isinstance(error, Unavailable | OutcomeUnknown | Overloaded | Throttled):
             pause_ms = getattr(error, "retry_after_ms", 0) + RETRY_MS_MAX * self._core.rng.random()
-            self._core.after(pause_ms, lambda: self._issue(reading))
+            self._core.after(pause_ms, partial(self._look_up, reading, name) if name else partial(self._issue, reading))
         elif isinstance(error, HoldfastError):
             self._watch.end(error)
 
     def _see(self, view: LockView) -> None:
+        if self._watch.prefix and not self._owns(view.name):
+            self._is_behind = True
+            return
         digest = _digest(view)
         before = self._reported.get(view.name, _FREE if self._watch.prefix else None)
         if digest == before or not self._watch.lives:
@@ -316,6 +370,8 @@ class _Reading:
         self.cursor = cursor
         """The cursor of the next page, or None when watching a single name."""
         self.seen: set[str] = set()
+        self.unlisted: set[str] = set()
+        """The locks that the last page has left in doubt, and that are being read by name."""
         self.held_back: dict[str, LockView] = {}
         """The latest lock states that were pushed before the read got its first response.
 
@@ -337,3 +393,23 @@ class _Reading:
 
     def set_exception(self, exception: BaseException, /) -> None:
         self._part.failed(self, exception)
+
+
+class _Lookup:
+    """The waiter for the read of one lock that a listing has left out."""
+
+    def __init__(self, part: _Part, reading: _Reading, name: str) -> None:
+        self._part, self._reading, self._name = part, reading, name
+
+    def done(self) -> bool:
+        return False
+
+    def set_result(self, result: tuple[int, int, Any], /) -> None:
+        status, _, detail = result
+        if status == Status.OK:
+            self._part.looked_up(self._reading, msgspec.convert(detail, LockView))
+        else:
+            self.set_exception(refusal(status, detail, self._name, None))
+
+    def set_exception(self, exception: BaseException, /) -> None:
+        self._part.failed(self._reading, exception, self._name)

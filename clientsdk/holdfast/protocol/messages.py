@@ -213,6 +213,10 @@ class SlotTable(Struct, array_like=True, frozen=True):
     groups: bytes
 
 
+META_GROUP: Final = 0
+"""The number of the meta group. Lock groups are numbered from 1."""
+
+
 class GroupRole(Struct, array_like=True, frozen=True):
     """The leader of a group as the sender knows it. ``node`` is 0 without a leader, and ``ready`` means it is
     serving."""

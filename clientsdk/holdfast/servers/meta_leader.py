@@ -16,6 +16,7 @@ from holdfast.protocol.changes import Change, Changed
 from holdfast.protocol.errors import Forbidden, Unauthenticated, Unavailable, WrongCluster
 from holdfast.protocol.frames import Kind, OperationBatch, Options, Stamped, decode_answer_list, encode
 from holdfast.protocol.messages import (
+    META_GROUP,
     GroupRequestBody,
     MetaRecord,
     Msg,
@@ -29,7 +30,6 @@ from .formation import FormationFile
 from .links import resolve
 from .visits import FAILURES, Visit, visit
 
-META_GROUP: Final = 0
 ATTEMPT_S: Final = 3.0
 PAUSE_S: Final = 0.2
 

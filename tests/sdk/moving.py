@@ -1,0 +1,66 @@
+"""An in-process service in which a test moves slots step by step, in place of the controller."""
+
+from __future__ import annotations
+
+from holdfast.protocol.frames import Kind, Options, encode
+from holdfast.protocol.limits import MOVE_PAUSE_MS_MAX, SLOTS
+from holdfast.protocol.messages import Msg, SlotTable
+from holdfast.protocol.names import slot_of
+from holdfast_shard.machine.move_records import ExportSlots, PauseSlots
+from holdfast_shard.node.requests import internal_request
+from tests.sdk.service import TENANT, Leader, Service
+
+NEW = 3
+"""The group that starts without slots."""
+
+
+def move_request(step: bytes) -> bytes:
+    return internal_request(Kind.MOVE, [Options(change=step)])
+
+
+def owner_of(table: SlotTable, slot: int) -> int:
+    return int.from_bytes(table.groups[2 * slot : 2 * slot + 2], "little")
+
+
+def with_owner(table: SlotTable, name: str, group: int) -> SlotTable:
+    """Return the next version of the table, in which the slot of ``name`` belongs to ``group``."""
+    moved = slot_of(TENANT, name)
+    owners = (group if slot == moved else owner_of(table, slot) for slot in range(SLOTS))
+    return SlotTable(table.version + 1, b"".join(owner.to_bytes(2, "little") for owner in owners))
+
+
+class MovingService(Service):
+    def __init__(self) -> None:
+        super().__init__()
+        self.leaders[NEW] = Leader(NEW, self.leaders[1].clock_ms)
+        self._move = 1
+
+    def pause(self, name: str) -> None:
+        self._step(self._source_of(name), encode(PauseSlots(self._move, (slot_of(TENANT, name),), MOVE_PAUSE_MS_MAX)))
+
+    def hand_over(self, name: str, group: int) -> None:
+        """Export the slot of ``name`` and import it in ``group``. Clients still have the old table."""
+        source, slots = self._source_of(name), (slot_of(TENANT, name),)
+        self._step(source, encode(ExportSlots(self._move, slots)))
+        last = source.machine.move_status().last
+        assert last.slots == slots, f"the slot has stayed: {last.stayed}"
+        self._step(self.leaders[group], source.machine.exported)
+        self._move += 1
+        self.table = with_owner(self.table, name, group)
+
+    def announce_table(self) -> None:
+        for connection in self.welcomed:
+            self._send(connection, Msg.TABLE, 0, 0, encode(self.table))
+
+    def move(self, name: str, group: int) -> None:
+        self.hand_over(name, group)
+        self.announce_table()
+
+    def count(self, group: int, kind: Kind) -> int:
+        return sum(operation[:2] == (group, kind) for operation in self.operations)
+
+    def _source_of(self, name: str) -> Leader:
+        return self.leaders[owner_of(self.table, slot_of(TENANT, name))]
+
+    def _step(self, leader: Leader, step: bytes) -> None:
+        self._settle(leader, leader.apply(move_request(step)).events)
