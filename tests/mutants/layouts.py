@@ -24,17 +24,17 @@ _CHECK_JOIN, _JOIN = LayoutState.check_join, LayoutState.join
 _ARRANGE, _WITH_WANTED = LayoutState.arrange, layout._with_wanted
 
 
-def _ignores_the_version(self, arrangement, version):
-    return _ARRANGE(self, replace(arrangement, planned_on=self.current.version), version)
+def _ignores_the_version(self, arrangement, *context):
+    return _ARRANGE(self, replace(arrangement, planned_on=self.current.version), *context)
 
 
-def _ignores_the_index(self, arrangement, version):
+def _ignores_the_index(self, arrangement, *context):
     records = [
         replace(each, index=each.index + 100) if isinstance(each, Committed) and each.index <= recorded.index else each
         for each in arrangement.records
         for recorded in [self.current.group(each.group) or self.current.groups[0]]
     ]
-    return _ARRANGE(self, replace(arrangement, records=tuple(records)), version)
+    return _ARRANGE(self, replace(arrangement, records=tuple(records)), *context)
 
 
 def _withdraws_at_once(group, wanted, version):

@@ -108,6 +108,12 @@ class SetCluster(Struct, frozen=True, tag="cluster.set", forbid_unknown_fields=T
     """The number of replicas of each lock group: 1, 3 or 5."""
     leader_zone: str | None = None
     """The zone or region in which leaders should be. An empty string lets them be anywhere."""
+    groups: int | None = None
+    """The number of lock groups that share the slots."""
+    pause_ms: int | None = None
+    """The longest time for which a move refuses acquires in its slots."""
+    end_old_claims: bool | None = None
+    """Whether slots move although clients of release 0.4.0 have made claims. With ``groups``, None means False."""
 
 
 class RemoveNode(Struct, frozen=True, tag="node.remove", forbid_unknown_fields=True):

@@ -5,13 +5,14 @@ The meta group stores the layout, and nodes pass it on to each other and to rout
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import Annotated, Final, Literal
 
 from msgspec import Meta, Struct
 
 from .cluster import JoinTokenInfo, Waiting
 from .frames import decoder
+from .limits import MOVE_PAUSE_MS_DEFAULT, SLOTS
 from .messages import GroupRecord, NodeRecord
 
 REPLICA_COUNTS: Final = (1, 3, 5)
@@ -31,6 +32,18 @@ class NodeLayout(Struct, frozen=True):
     """The zone that the node has last reported. A node without one counts as a zone of its own."""
 
 
+class Origin(Struct, frozen=True):
+    """The genesis of a group that was added to a running cluster. It has no slots."""
+
+    founders: dict[Number, str]
+    """The first voters, each with the identity that its disk had."""
+    version: Number
+    """The version of the layout that added the group."""
+    level: Number
+    stamp: Number
+    """The meta group's timestamp at that time."""
+
+
 class GroupLayout(Struct, frozen=True):
     """The replicas of one group. A node is at most one of voter, newcomer and withdrawing."""
 
@@ -48,6 +61,8 @@ class GroupLayout(Struct, frozen=True):
     """
     outgoing: tuple[Number, ...] = ()
     """The voters that the controller has chosen to remove, once the newcomers have taken their places."""
+    origin: Origin | None = None
+    """The genesis, unless the cluster was formed with this group."""
 
     @property
     def wanted(self) -> set[int]:
@@ -71,6 +86,29 @@ class Layout(Struct, frozen=True):
     """The highest number that a node has ever had. No number is given twice."""
     leader_zone: str = ""
     """The zone or region in which leaders should be, or an empty string."""
+    wanted_groups: Number = 0
+    """The number of lock groups that should share the slots, or 0 if the slots stay as the cluster was formed."""
+    pause_ms: Number = MOVE_PAUSE_MS_DEFAULT
+    """The longest time for which a move refuses acquires in its slots."""
+    end_old_claims: bool = False
+    """Whether slots move although clients of release 0.4.0 have made claims."""
+
+    @property
+    def lock_groups(self) -> int:
+        """The number of lock groups that should have slots. Groups with higher numbers are drained."""
+        return self.wanted_groups or len(self.groups) - 1
+
+    def wanted_slots(self, slots: Mapping[int, int]) -> dict[int, int]:
+        """Return how many slots each lock group should have, given how many it has.
+
+        The remainder of the division goes to the groups that have most, so that no slot moves needlessly.
+        """
+        if not self.wanted_groups:
+            return {each.group: slots.get(each.group, 0) for each in self.groups[1:]}
+        share, extra = divmod(SLOTS, self.wanted_groups)
+        ranked = sorted(range(1, self.wanted_groups + 1), key=lambda group: -min(slots.get(group, 0), share + 1))
+        drained = {each.group: 0 for each in self.groups[self.wanted_groups + 1 :]}
+        return {group: share + (rank < extra) for rank, group in enumerate(ranked)} | drained
 
     @property
     def staying(self) -> list[int]:
@@ -126,12 +164,16 @@ class ControllerView(Struct, frozen=True):
     leaders: dict[int, int]
     """The leader of each group that has one."""
     waiting: tuple[Waiting, ...]
-    """One item for each group whose voters are not as wanted, and one with group 0 for each node that is joining."""
+    """The groups whose voters or slots are not as wanted. An item about a node has group 0."""
     settled: bool
     """Whether nothing remains to be changed."""
     warnings: tuple[str, ...] = ()
     join_tokens: tuple[JoinTokenInfo, ...] = ()
     """The join tokens, some of which may have expired."""
+    slots: dict[int, int] = {}
+    """The number of slots of each group that has any."""
+    moves: int = 0
+    """The number of moves that the cluster has begun."""
 
 
 decode_layout: Final = decoder(Layout)

@@ -22,17 +22,21 @@ from holdfast.protocol.layout import (
     NodeLayout,
     NodeState,
     Number,
+    Origin,
     decode_layout,
     genesis_layout,
 )
-from holdfast.protocol.limits import NODES_MAX
+from holdfast.protocol.limits import MOVE_PAUSE_MS_MAX, NODES_MAX, SLOTS
 from holdfast.protocol.messages import GroupRecord, MetaRecord, NodeRecord
 from holdfast.protocol.zones import is_zone, nodes_in, zone_rule
 
 from .audit import View
 from .joins import IDENTITY, Join, JoinTokens, decode_join_tokens
+from .slot_moves import MoveLog, decode_move_log
 
 ZONES_NAMED_MAX: Final = 20
+ORIGIN_INDEX: Final = 2
+"""The log index of an added group's first snapshot, and of the list of voters in it."""
 
 
 class Committed(msgspec.Struct, array_like=True, frozen=True, tag=0):
@@ -64,7 +68,15 @@ class Zoned(msgspec.Struct, array_like=True, frozen=True, tag=3):
     zone: str
 
 
-Record = Committed | Wanted | Joined | Zoned
+class Added(msgspec.Struct, array_like=True, frozen=True, tag=4):
+    """The record of a new lock group, which must have the next number."""
+
+    group: Number
+    founders: dict[Number, str]
+    """The first voters, each with the identity that it has reported."""
+
+
+Record = Committed | Wanted | Joined | Zoned | Added
 
 
 class Arrangement(msgspec.Struct, array_like=True, frozen=True):
@@ -78,18 +90,22 @@ decode_arrangement: Final = decoder(Arrangement)
 
 
 class LayoutState:
-    """The layout and the join tokens. A method that changes the layout gives it the ``version`` that it receives."""
+    """The layout, the join tokens and the open move.
+
+    A method that changes the layout gives it the ``version`` that it receives.
+    """
 
     def __init__(self, record: MetaRecord) -> None:
         self.current = genesis_layout(record.nodes, record.groups)
         self.tokens = JoinTokens()
+        self.moves = MoveLog()
 
     # The operator's changes.
 
     def change(self, action: ClusterAction, version: int, now_ms: int) -> tuple[str, View, View]:
         """Apply a change. Return the target of its audit record, and the values before and after it.
 
-        The values differ if anything has changed. Raises :class:`HoldfastError` if the change is rejected.
+        The values differ if the join tokens have changed. Raises :class:`HoldfastError` if the change is rejected.
         """
         match action:
             case SetCluster():
@@ -110,8 +126,16 @@ class LayoutState:
         if action.leader_zone is not None:
             _check_leader_zone(layout, action.leader_zone)
             after["leader_zone"] = action.leader_zone
+        if action.groups is not None:
+            _check_range("groups", action.groups, SLOTS)
+            after["wanted_groups"] = action.groups
+        if action.pause_ms is not None:
+            _check_range("pause_ms", action.pause_ms, MOVE_PAUSE_MS_MAX)
+            after["pause_ms"] = action.pause_ms
+        if action.end_old_claims is not None or action.groups is not None:
+            after["end_old_claims"] = bool(action.end_old_claims)
         self._adopt(replace(layout, **after), version)
-        return {name: getattr(layout, name) for name in after}, after
+        return _audited(layout, after), _audited(self.current, after)
 
     def _remove(self, action: RemoveNode, version: int) -> tuple[View, View]:
         layout, number = self.current, action.node
@@ -170,17 +194,19 @@ class LayoutState:
 
     # The controller's records.
 
-    def arrange(self, arrangement: Arrangement, version: int) -> Status:
+    def arrange(self, arrangement: Arrangement, version: int, level: int, stamp: int) -> Status:
+        """Apply the records. An added group begins with the meta group's ``level`` and ``stamp``."""
         layout = self.current
         if arrangement.planned_on != layout.version:
             return Status.STALE
         nodes, groups = {each.node: each for each in layout.nodes}, {each.group: each for each in layout.groups}
         for record in arrangement.records:
-            is_valid = (
-                _record_node(nodes, record)
-                if isinstance(record, Joined | Zoned)
-                else _record_group(groups, nodes, record, version)
-            )
+            if isinstance(record, Joined | Zoned):
+                is_valid = _record_node(nodes, record)
+            elif isinstance(record, Added):
+                is_valid = _add_group(groups, layout, record.group, Origin(record.founders, version, level, stamp))
+            else:
+                is_valid = _record_group(groups, nodes, record, version)
             if not is_valid:
                 return Status.INVALID
         self._adopt(replace(layout, nodes=tuple(nodes.values()), groups=tuple(groups.values())), version)
@@ -208,18 +234,35 @@ class LayoutState:
     def rows(self) -> list[object]:
         """Return the snapshot rows. There are none while the state follows from the cluster record."""
         tokens = self.tokens.all
-        return [self.current, tokens] if self.current.version or tokens else []
+        return [self.current, tokens, self.moves] if self.current.version or tokens else []
 
     @classmethod
     def restored(cls, record: MetaRecord, rows: Sequence[bytes]) -> LayoutState:
         """Rebuild the state from the encoded results of :meth:`rows`. Raise ``ValueError`` if they are malformed."""
         state = cls(record)
         if rows:
-            layout, tokens = rows
+            layout, tokens, moves = rows
+            state.moves = decode_move_log(moves)
             state.current, state.tokens = decode_layout(layout), JoinTokens(decode_join_tokens(tokens))
             if state.current.version > record.version:
                 raise ValueError("the layout is newer than the cluster record")
         return state
+
+
+def _audited(layout: Layout, fields: Collection[str]) -> View:
+    """Return these settings as the audit log shows them."""
+    view: View = {name: getattr(layout, name) for name in fields}
+    if "wanted_groups" in view:
+        del view["wanted_groups"]
+        view["groups"] = layout.lock_groups
+    if "end_old_claims" in view:
+        view["end_old_claims"] = "yes" if layout.end_old_claims else "no"
+    return view
+
+
+def _check_range(name: str, value: int, most: int) -> None:
+    if not 1 <= value <= most:
+        raise InvalidArgument(f"{name} must be between 1 and {most}, got {value}")
 
 
 def _check_replicas(layout: Layout, replicas: int) -> None:
@@ -273,6 +316,13 @@ def _record_node(nodes: dict[int, NodeLayout], record: Joined | Zoned) -> bool:
     return True
 
 
+def _add_group(groups: dict[int, GroupLayout], layout: Layout, number: int, origin: Origin) -> bool:
+    """Add a group to ``groups``, and return whether that is valid."""
+    is_next = number == len(groups) <= layout.wanted_groups
+    groups[number] = GroupLayout(number, tuple(sorted(origin.founders)), ORIGIN_INDEX, origin=origin)
+    return is_next and len(origin.founders) == layout.replicas and origin.founders.keys() <= set(layout.staying)
+
+
 def _record_group(
     groups: dict[int, GroupLayout], nodes: Mapping[int, NodeLayout], record: Committed | Wanted, version: int
 ) -> bool:
@@ -297,6 +347,7 @@ def _with_voters(group: GroupLayout, config: Committed) -> GroupLayout:
         {node: since for node, since in group.newcomers.items() if node not in voters},
         {node: since for node, since in group.withdrawing.items() if _may_be_promoted(node, since, config)},
         tuple(node for node in group.outgoing if node in voters),
+        group.origin,
     )
 
 

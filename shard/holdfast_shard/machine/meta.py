@@ -31,7 +31,7 @@ from holdfast.protocol.frames import (
 from holdfast.protocol.layout import Layout
 from holdfast.protocol.levels import COORDINATING, HARDENED, NEWEST, REVOKING
 from holdfast.protocol.limits import CHANGE_BYTES_MAX
-from holdfast.protocol.messages import MetaRecord, NodeRecord, decode_meta
+from holdfast.protocol.messages import MetaRecord, NodeRecord, SlotTable, decode_meta
 from holdfast.protocol.tenants import OPERATOR, Quotas
 from holdfast.protocol.usage import TENANTS_PER_READ_MAX, WITH_KEYS, decode_full_router_report, decode_router_report
 
@@ -42,6 +42,7 @@ from .key_use import KeyUse
 from .layout import LayoutState, decode_arrangement
 from .quota_shares import QuotaShares, ShareRow, decode_report, decode_share_rows
 from .records import MetaHead
+from .slot_moves import Move, MoveEnd, MoveLog, decode_move_record, is_possible, may_begin, owners_of, table_after
 from .snapshot import check_level, check_version
 from .tenancy import Tenancy
 from .text_rules import TextRules
@@ -86,6 +87,20 @@ class MetaMachine(BaseMachine):
     def layout(self) -> Layout:
         """The current layout. Each change to it also increases :attr:`version`."""
         return self._layout.current
+
+    @property
+    def table(self) -> SlotTable:
+        return self._record.table
+
+    @property
+    def move(self) -> Move | None:
+        """The open move, if there is one."""
+        return self._layout.moves.open
+
+    @property
+    def last_move(self) -> int:
+        """The number of the latest move, which may be open."""
+        return self._layout.moves.last
 
     @property
     def join_tokens(self) -> tuple[JoinTokenInfo, ...]:
@@ -143,6 +158,8 @@ class MetaMachine(BaseMachine):
                 statuses.append(self._arrange(batch.options.get(at, _PLAIN).change))
             elif kind == Kind.JOIN and self.level >= HARDENED:
                 statuses.append(self._join(batch.options.get(at, _PLAIN).change))
+            elif kind == Kind.MOVE and self.layout.wanted_groups:
+                statuses.append(self._record_move(batch.options.get(at, _PLAIN).change))
             else:
                 statuses.append(Status.INVALID)
         return Answers(bytes(statuses), [0] * len(statuses), [0] * len(statuses), details)
@@ -206,7 +223,7 @@ class MetaMachine(BaseMachine):
         if touched:
             self._record = replace(self._record, version=version)
             if self.layout.version == version:
-                self._record = self._layout.applied_to(self._record)
+                self._follow_layout()
             tenant = self.tenancy.tenants.get(answer.tenant)
             if tenant is None:
                 self.quota_shares.remove(answer.tenant)
@@ -220,10 +237,46 @@ class MetaMachine(BaseMachine):
             arrangement = decode_arrangement(encoded)
         except UNREADABLE:
             return Status.INVALID
-        status = self._layout.arrange(arrangement, self.version + 1)
+        status = self._layout.arrange(arrangement, self.version + 1, self.level, self.stamp)
         if self.layout.version > self.version:
-            self._record = self._layout.applied_to(self._record)
+            self._follow_layout()
         return status
+
+    def _follow_layout(self) -> None:
+        self._record = self._layout.applied_to(self._record)
+        self._follow_slots()
+
+    def _follow_slots(self) -> None:
+        self.quota_shares.follow(*_without_slots(self._record, self._layout))
+
+    def _record_move(self, encoded: bytes) -> int:
+        try:
+            record = decode_move_record(encoded)
+        except UNREADABLE:
+            return Status.INVALID
+        if isinstance(record, MoveEnd):
+            return self._end_move(record)
+        if not may_begin(self._layout.moves, record):
+            return Status.STALE
+        if not is_possible(record, self.table, self.quota_shares.groups):
+            return Status.INVALID
+        self._layout.moves = MoveLog(record.number, record)
+        self._follow_slots()
+        return Status.OK
+
+    def _end_move(self, end: MoveEnd) -> int:
+        move = self.move
+        if move is None or move.number != end.number:
+            return Status.STALE
+        if not set(end.slots).issubset(move.slots):
+            return Status.INVALID
+        self._layout.moves = MoveLog(move.number)
+        if end.slots:
+            table = table_after(self.table, end.slots, move.target)
+            self._record = replace(self._record, version=self.version + 1, table=table)
+            self.quota_shares.shift(move.source, move.target, end.held)
+        self._follow_slots()
+        return Status.OK
 
     def _report(self, encoded: bytes) -> int:
         try:
@@ -308,6 +361,7 @@ class MetaMachine(BaseMachine):
             layout = LayoutState.restored(record, rows[middle:end])
             key_use = KeyUse.restored(rows[end:]) if head.level >= COORDINATING else KeyUse()
             quota_shares = QuotaShares.restored(*_shared_out(record, tenancy), shares)
+            quota_shares.filling, quota_shares.drained = _without_slots(record, layout)
         except (*UNREADABLE, ValueError, LookupError) as error:
             raise ValueError(f"the data is not a valid snapshot of a meta machine: {error}") from error
         self.applied_index, self.term, self.base_ms, self.clock_ms = head.index, head.term, head.base_ms, head.clock_ms
@@ -339,3 +393,13 @@ def _shared_out(record: MetaRecord, tenancy: Tenancy) -> tuple[list[int], dict[i
     locks."""
     quotas = {number: tenant.quotas for number, tenant in tenancy.tenants.items() if number != OPERATOR}
     return [entry.group for entry in record.groups if entry.group != META_GROUP], quotas, tenancy.next_number
+
+
+def _without_slots(record: MetaRecord, state: LayoutState) -> tuple[set[int], set[int]]:
+    """Return the lock groups that await their first slot, and those that have been drained."""
+    layout, move = state.current, state.moves.open
+    if not layout.wanted_groups:
+        return set(), set()
+    empty = {entry.group for entry in record.groups} - {META_GROUP, *owners_of(record.table)}
+    drained = {group for group in empty if group > layout.wanted_groups and (move is None or group != move.target)}
+    return empty - drained, drained

@@ -7,7 +7,7 @@ reordered (``docs/internals/quotas.md``). This module is part of the meta machin
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 
 import msgspec
 
@@ -18,6 +18,7 @@ from holdfast.protocol.tenants import Quotas
 GENESIS_VERSION = 1
 RESOURCES = 3
 """The number of resources that are divided: held locks, waiters and sessions, in that order."""
+_HELD, _SESSIONS = 0, 2
 FLOOR_MAX = 1024
 """The most quota that is kept for a group that does not use it. This is enough for the largest lock set."""
 
@@ -88,6 +89,10 @@ class QuotaShares:
         self._leaving: dict[int, dict[int, None]] = {group: {} for group in self.groups}
         """For each group, the deleted tenants whose deletion the group has not confirmed yet. Nothing else is kept
         about these tenants."""
+        self.filling: set[int] = set()
+        """The groups that await their first slot. They get shares before they have any demand."""
+        self.drained: set[int] = set()
+        """The groups that have given up all their slots. They still need a share of the sessions."""
         for number, quotas in tenants.items():
             self.set_quotas(number, quotas)
             for group, share in self._shares[number].items():
@@ -101,8 +106,11 @@ class QuotaShares:
         known, self._quotas[tenant] = self._quotas.get(tenant), quotas
         if known is None:
             self._next_number = max(self._next_number, tenant + 1)
-            rows = zip(*(even_split(total, len(self.groups)) for total in _totals(quotas)), strict=True)
-            self._shares[tenant] = {group: Share(row) for group, row in zip(self.groups, rows, strict=True)}
+            shares = self._shares[tenant] = {group: Share(NOTHING) for group in self.groups}
+            for resource, total in enumerate(_totals(quotas)):
+                users = self._users(shares, resource)
+                for share, amount in zip(users, even_split(total, len(users)), strict=True):
+                    share.target[resource] = share.reserved[resource] = amount
             for group in self.groups:
                 self._unreported[group][tenant] = None
         elif known != quotas:
@@ -126,8 +134,10 @@ class QuotaShares:
             if share is None:
                 self._note_gone(report.group, use)
             elif use.version <= share.version:
+                confirms = share.reported < use.version == share.version
                 self._note(share, report.group, use)
-                self._rebalance(use.tenant, floors=level >= HARDENED)
+                anew = confirms and (report.group in self.drained or self._is_starving(use.tenant, self.filling))
+                self._rebalance(use.tenant, new_totals=anew, floors=level >= HARDENED)
 
     def _note_gone(self, group: int, use: Usage) -> None:
         """Track whether a group knows that a tenant is deleted.
@@ -183,6 +193,62 @@ class QuotaShares:
         same = tuple(share.used) == use.used and tuple(share.wanted) == use.wanted
         return not same or share.reported < use.version == share.version
 
+    # Groups that gain and lose slots.
+
+    def follow(self, filling: set[int], drained: set[int]) -> None:
+        """Take note of the groups without slots, which may include new ones.
+
+        A group whose role has changed gets a new version of each share. Its confirmation starts the redistribution, so
+        that work is spread over many log entries.
+        """
+        changed = (filling - self.filling) | (drained - self.drained)
+        self.filling, self.drained = filling, drained
+        for group in sorted(changed):
+            if group not in self._unreported:
+                self.groups = (*self.groups, group)
+                self._unreported[group], self._leaving[group] = {}, {}
+            for tenant, shares in self._shares.items():
+                if group in shares:
+                    shares[group].version += 1
+                share = shares.setdefault(group, Share(NOTHING))
+                if group in drained:
+                    share.target[:_SESSIONS] = NOTHING[:_SESSIONS]
+                self._unreported[group][tenant] = None
+
+    def is_supplied(self, group: int) -> bool:
+        """Return whether a group that awaits its first slot has confirmed its shares, and no larger ones are due."""
+        pending = {tenant for tenants in self._unreported.values() for tenant in tenants}
+        return not self._unreported[group] and not any(self._is_starving(tenant, [group]) for tenant in pending)
+
+    def _is_starving(self, tenant: int, groups: Collection[int]) -> bool:
+        """Return whether one of these groups has less than a quarter of an even share of the tenant's unused quota."""
+        shares = self._shares[tenant]
+        for resource, total in enumerate(_totals(self._quotas[tenant])) if groups else ():
+            users = self._users(shares, resource)
+            unused = total - sum(share.used[resource] + share.wanted[resource] for share in users)
+            if any(4 * shares[group].target[resource] < unused // len(users) for group in groups):
+                return True
+        return False
+
+    def _users(self, shares: Mapping[int, Share], resource: int) -> list[Share]:
+        """Return the shares of the groups that can use a resource."""
+        return [share for group, share in shares.items() if resource == _SESSIONS or group not in self.drained]
+
+    def shift(self, source: int, target: int, held: Mapping[int, int]) -> None:
+        """Move the shares of marks that have moved. The two groups have already shifted theirs.
+
+        Both get new versions, because a delayed ALLOT may have undone a group's own shift.
+        """
+        for tenant in sorted(held.keys() & self._shares.keys()):
+            giver, taker = self._shares[tenant][source], self._shares[tenant][target]
+            amount = min(held[tenant], giver.reserved[_HELD])
+            for before, after in ((giver.target, taker.target), (giver.reserved, taker.reserved)):
+                before[_HELD] = max(before[_HELD] - amount, 0)
+                after[_HELD] += amount
+            for group, share in ((source, giver), (target, taker)):
+                share.version += 1
+                self._unreported[group][tenant] = None
+
     # Rebalancing.
 
     def _rebalance(
@@ -191,12 +257,13 @@ class QuotaShares:
         """Move a tenant's shares to the groups that need them.
 
         ``new_limits`` means that a per-request limit has changed, so every group needs a new version. ``new_totals``
-        means that a total has changed. ``floors`` applies :func:`_with_floors`.
+        means that a total or the groups that share it have changed. ``floors`` applies :func:`_with_floors`.
         """
         shares, totals = self._shares[tenant], _totals(self._quotas[tenant])
         before = {group: list(share.target) for group, share in shares.items()}
         for resource, total in enumerate(totals):
-            _move(list(shares.values()), resource, total, new_totals, floors)
+            kept = sum(shares[group].reserved[resource] for group in self.drained if resource != _SESSIONS)
+            _move(self._users(shares, resource), resource, total - kept, new_totals, floors)
         for group, share in shares.items():
             if new_limits or share.target != before[group]:
                 share.version += 1

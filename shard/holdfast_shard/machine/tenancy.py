@@ -277,7 +277,7 @@ class Tenancy:
         if isinstance(action, ClusterAction):
             target, before, after = layout.change(action, version, change.when_ms)
             self._record(context, number, target, before, after)
-            self._touched_any = before != after
+            self._touched_any = before != after or layout.current.version == version
             return number
         tenant = self.tenants.get(number)
         if tenant is not None and change.expected not in (0, tenant.version):
