@@ -95,6 +95,9 @@ class Msg(enum.IntEnum):
     JOIN = 33
     """Newcomer to any node, and that node to the meta group's leader, instead of HELLO. The response is also a JOIN.
     This package interprets neither."""
+    MOVE = 39
+    """Controller to a lock group's leader: a step of a move of slots, or a request for its status. The response is also
+    a MOVE. This package interprets neither."""
     MEMBERS = 40
     """Node to node and node to router, at every change: :class:`holdfast.servers.address_book.Addresses`."""
     WRITES = 41

@@ -8,6 +8,7 @@ import msgspec
 
 from holdfast.protocol.frames import decoder
 
+from ..machine.move_records import MoveStatus
 from ..raft.voters import VoterList
 
 Reason = Literal["balance", "slow", "membership", "zone"]
@@ -29,6 +30,8 @@ class ReplicaReport(msgspec.Struct, frozen=True):
     """The newest CONFIG entry that is committed and on this node's disk, or None if the replica has no state."""
     learners: dict[int, bool] = {}
     """For each learner of this leader, whether it has caught up."""
+    moves: MoveStatus | None = None
+    """The status without the last result, if the replica leads a lock group at a level at which slots can move."""
 
 
 class NodeReport(msgspec.Struct, frozen=True):
@@ -46,6 +49,8 @@ class NodeReport(msgspec.Struct, frozen=True):
     layout_version: int = 0
     """The version of the layout that the node has synced to disk and acted on."""
     zone: str = ""
+    identity: str = ""
+    """The identity of the node's disk, which differs from the layout's after ``node replace``."""
 
 
 class Transfer(msgspec.Struct, frozen=True):
@@ -90,7 +95,27 @@ class Steps(msgspec.Struct, frozen=True):
     learners: dict[int, tuple[int, ...]] = {}
     """The learners that the leader of each of these groups should have from now on. Other groups keep theirs."""
     configures: tuple[Configure, ...] = ()
+    claims_to_end: dict[int, int] = {}
+    """The groups that should end the claims of release 0.4.0, each with the move that makes this necessary."""
 
 
+class MoveRequest(msgspec.Struct, frozen=True):
+    """The controller's request to the leader of a lock group that takes part in a move."""
+
+    group: int
+    step: bytes = b""
+    """An encoded step that the leader should propose. The reply does not wait for it."""
+    wants_export: bool = False
+
+
+class MoveReply(msgspec.Struct, frozen=True):
+    status: MoveStatus | None = None
+    """The group's status, or None if the node does not lead the group."""
+    exported: bytes = b""
+    """The group's last export, if the request wants it."""
+
+
+decode_move_request: Final = decoder(MoveRequest)
+decode_move_reply: Final = decoder(MoveReply)
 decode_node_report: Final = decoder(NodeReport)
 decode_steps: Final = decoder(Steps)

@@ -7,12 +7,14 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from collections import Counter
 from collections.abc import Callable, Collection, Mapping
 from functools import partial
 from typing import Final
 
 from msgspec.structs import replace
 
+from holdfast.protocol.cluster import Waiting
 from holdfast.protocol.frames import Kind, Options, encode
 from holdfast.protocol.layout import ControllerView, Layout
 from holdfast.protocol.levels import HARDENED
@@ -22,9 +24,11 @@ from holdfast.protocol.zones import nodes_in, zone_warnings
 
 from ..machine import MetaMachine
 from ..machine.layout import Arrangement
-from .control_messages import NodeReport, Steps, decode_node_report
+from ..machine.slot_moves import owners_of
+from .control_messages import MoveReply, MoveRequest, NodeReport, Steps, decode_move_reply, decode_node_report
 from .executor import StepExecutor
 from .membership import MembershipPlan
+from .moves import SlotMover
 from .planning import choose_steps
 from .requests import internal_request
 
@@ -73,6 +77,14 @@ class Controller:
         """The nodes that have missed a round and not responded in time since. Extra rounds do not wait for them."""
         self._balance = Steps()
         """The leadership transfers of the last regular round."""
+        self._mover: SlotMover | None = None
+        self._replies: dict[int, asyncio.Future[MoveReply]] = {}
+        """The mover's open requests, by number."""
+        self._request = 0
+        self._is_placed = False
+        """Whether the last round found the voters of all groups as wanted."""
+        self._awaiting: tuple[Waiting, ...] | None = None
+        """The changes that the last round waited for, apart from the moves that the mover is carrying out."""
         self.view: ControllerView | None = None
         """The state of the cluster in the last round, or None if this node has not finished one as the controller."""
 
@@ -90,24 +102,37 @@ class Controller:
         """Take note of the meta group's state after a turn. ``meta`` is None unless this node leads that group."""
         previous, self._meta = self._layout, meta
         self._layout = None if meta is None else meta.layout
+        if self._mover is not None:
+            self._mover.after_turn()
         if meta is None:
             self._stop()
         elif previous is None:
+            self._mover = SlotMover(meta, ask=self._ask, propose=self._propose, on_rest=self._hurry, now=self._now)
             self._regular_at = self._now() + RESPONSE_S  # The connections open meanwhile.
             self._schedule(ROUND_S)
         elif previous is not meta.layout:
             _log_groups(previous, meta.layout)
             _log_nodes(previous, meta.layout)
-            self._quick_s = QUICK_S
-            if self.view is not None and not self._awaited:
-                self._schedule(0.0)
+            self._hurry()
         elif self.view is not None and self.view.layout is meta.layout and self.view.record_version != meta.version:
             self.view = replace(self.view, record_version=meta.version, join_tokens=meta.join_tokens)
 
+    def hold_moves(self, seconds: float) -> None:
+        """Begin no move and add no group for this time from now. The open move is finished."""
+        if self._mover is not None:
+            self._mover.held_until = self._now() + seconds
+
+    def _hurry(self) -> None:
+        """Start an extra round as soon as the open one has ended."""
+        self._quick_s = QUICK_S
+        if self.view is not None and not self._awaited:
+            self._schedule(0.0)
+
     def _stop(self) -> None:
-        if self._timer is not None:
+        if self._timer is not None and self._mover is not None:
             self._timer.cancel()
-            self._timer, self.view, self._balance = None, None, Steps()
+            self._mover.close()
+            self._timer, self._mover, self.view, self._balance = None, None, None, Steps()
             for memory in (self._links, self._reports, self._awaited, self._late):
                 memory.clear()
 
@@ -117,6 +142,30 @@ class Controller:
         if welcome.levels[1] >= HARDENED:
             self._links[node] = connection
             connection.receivers[Msg.SURVEY] = partial(self._on_report, node, connection)
+            connection.receivers[Msg.MOVE] = self._on_move_reply
+
+    async def _ask(self, node: int, request: MoveRequest) -> MoveReply | None:
+        """Send one of the mover's requests to a node. Return None if it does not respond in time."""
+        if node == self._node:
+            return self._local.serve_move(request)
+        connection = self._links.get(node)
+        if connection is None or connection.closed or connection.paused:
+            return None
+        number = self._request = self._request % 0xFFFFFFFF + 1
+        reply = self._replies[number] = self._loop.create_future()
+        connection.send(Msg.MOVE, 0, number, encode(request))
+        try:
+            async with asyncio.timeout(REPORT_KEPT_S):
+                return await reply
+        except TimeoutError:
+            return None
+        finally:
+            del self._replies[number]
+
+    def _on_move_reply(self, _group: int, request: int, body: bytes) -> None:
+        reply = self._replies.get(request)
+        if reply is not None and not reply.done():
+            reply.set_result(decode_move_reply(body))
 
     def _after(self, delay_s: float, call: Callable[[], None]) -> None:
         if self._timer is not None:
@@ -153,53 +202,59 @@ class Controller:
                 self._decide()
 
     def _decide(self) -> None:
-        meta, now = self._meta, self._now()
+        meta, mover, now = self._meta, self._mover, self._now()
         assert meta is not None
+        assert mover is not None
         self._late |= self._awaited
         self._awaited = set()
         reports = {node: report for node, (at, report) in self._reports.items() if now - at < REPORT_KEPT_S}
         plan = MembershipPlan(meta.layout, reports, self._balance.slow)
         if meta.level >= HARDENED:
-            plan.choose(is_placed=self._was_settled(meta.layout, reports))
+            plan.choose(is_placed=self._was_placed(meta.layout, reports), may_add=not mover.is_held)
+        self._is_placed = meta.level >= HARDENED and not plan.waiting
+        slots_waiting = mover.review(plan.leaders, plan.move_statuses())
         steps = self._choose_transfers(meta.layout, reports, plan.changing)
         steps = replace(
             steps,
             transfers=(*plan.transfers, *steps.transfers),
             learners=plan.learners,
             configures=tuple(plan.configures),
+            claims_to_end=mover.claims_to_end(),
         )
-        self._conclude(meta, reports, plan)
+        self._publish(meta, reports, plan.leaders, (*plan.waiting, *slots_waiting))
+        self._schedule_next((*plan.waiting, *([] if mover.is_moving else slots_waiting)))
         if plan.records:
             arrangement = Arrangement(meta.layout.version, tuple(plan.records))
             self._propose(internal_request(Kind.ARRANGE, [Options(change=encode(arrangement))]))
         self._send(Msg.STEPS, encode(steps))
         self._local.execute(steps)
 
-    def _was_settled(self, layout: Layout, up: Collection[int]) -> bool:
+    def _was_placed(self, layout: Layout, up: Collection[int]) -> bool:
         view = self.view
-        if view is None or view.level < HARDENED:
-            return False
-        return view.settled and view.layout is layout and set(view.up) == set(up)
+        return self._is_placed and view is not None and view.layout is layout and set(view.up) == set(up)
 
     def _choose_transfers(self, layout: Layout, reports: Mapping[int, NodeReport], changing: Collection[int]) -> Steps:
         if not self._is_regular:
             return replace(self._balance, transfers=(), history=self._local.history())
         self._regular_at = max(self._regular_at, self._now() + ROUND_S - RESPONSE_S)
         preferred = nodes_in(layout, layout.leader_zone)
-        self._balance = choose_steps(reports, self._local.history(), self._late, changing, preferred)
+        drained = range(layout.lock_groups + 1, len(layout.groups))
+        self._balance = choose_steps(reports, self._local.history(), self._late, changing, preferred, drained)
         return self._balance
 
-    def _conclude(self, meta: MetaMachine, up: Collection[int], plan: MembershipPlan) -> None:
-        """Publish the result of the round, and schedule the next one."""
-        waiting = tuple(plan.waiting)
-        if self.view is None or waiting != self.view.waiting:
-            self._quick_s = QUICK_S
-        slow = tuple(sorted(self._balance.slow))
+    def _publish(
+        self, meta: MetaMachine, up: Collection[int], leaders: dict[int, int], waiting: tuple[Waiting, ...]
+    ) -> None:
         self.view = ControllerView(
-            meta.layout, meta.version, meta.level, tuple(sorted(up)), slow, plan.leaders, waiting,
-            settled=not waiting, warnings=tuple(zone_warnings(meta.layout)), join_tokens=meta.join_tokens,
+            meta.layout, meta.version, meta.level, tuple(sorted(up)), tuple(sorted(self._balance.slow)), leaders,
+            waiting, settled=not waiting, warnings=tuple(zone_warnings(meta.layout)), join_tokens=meta.join_tokens,
+            slots=dict(Counter(owners_of(meta.table))), moves=meta.last_move,
         )  # fmt: skip
-        self._schedule(self._quick_s if waiting else 2 * ROUND_S)
+
+    def _schedule_next(self, awaiting: tuple[Waiting, ...]) -> None:
+        if awaiting != self._awaiting:
+            self._awaiting, self._quick_s = awaiting, QUICK_S
+        self._schedule(self._quick_s if awaiting else 2 * ROUND_S)
         self._quick_s = min(2 * self._quick_s, 2 * ROUND_S)
 
     def _send(self, kind: Msg, body: bytes) -> None:
@@ -212,6 +267,8 @@ def _log_groups(before: Layout, after: Layout) -> None:
     earlier = {each.group: each for each in before.groups}
     for group in after.groups:
         old = earlier.get(group.group, group)
+        if group.group not in earlier:
+            log.info("added a group", extra={"group": group.group, "voters": list(group.voters)})
         for node in sorted(group.newcomers.keys() - old.newcomers.keys()):
             log.info("wanting a replica", extra={"group": group.group, "peer": node})
         for node in sorted(group.withdrawing.keys() - old.withdrawing.keys()):

@@ -13,16 +13,18 @@ from collections.abc import Callable
 from math import inf
 from typing import Final
 
+from holdfast.protocol.layout import Origin
 from holdfast.protocol.stream import turn_end
 from holdfast.servers.telemetry.histogram import Durations, recent_durations
 
 from ..formation import Formation
-from ..machine import META_GROUP, LockMachine, Machine, MetaMachine
+from ..machine import META_GROUP, Genesis, LockMachine, Machine, MetaMachine
 from ..raft import MultiRaftHost, Replica, ReplicaConfig, SnapshotJob
 from ..raft.journal import Journal
 from ..raft.loading import LoadJob
 from ..raft.snapshots import SnapshotStore, groups_with_snapshots
 from .environment import NodeEnvironment
+from .origins import write_first_snapshot
 from .service import GroupService
 
 SNAPSHOT_STEP_S: Final = 0.002
@@ -149,6 +151,15 @@ class EngineLoop:
         self.wake()
         return self._serve(group)
 
+    def found_replica(self, group: int, origin: Origin) -> GroupService:
+        """Create one of the first replicas of an added group, and return its service."""
+        store = SnapshotStore(self._surroundings.disk, group)
+        write_first_snapshot(store, self._formation.cluster, origin)
+        machine = self.machines[group] = self._new_machine(group)
+        self.host.found_replica(group, machine, store, self._now())
+        self.wake()
+        return self._serve(group)
+
     def remove_replica(self, group: int) -> GroupService:
         """Delete a replica and return its service, whose last replies the caller must send."""
         service = self._remove(group)
@@ -167,7 +178,8 @@ class EngineLoop:
         if group == META_GROUP:
             formation = self._formation
             return MetaMachine(formation.meta(), formation.first_level, self._surroundings.replay_as_python)
-        return LockMachine(self._geneses[group])
+        # An added group always starts from a snapshot.
+        return LockMachine(self._geneses.get(group) or Genesis(self._formation.cluster, group, ()))
 
     def _serve(self, group: int) -> GroupService:
         replica, machine = self.host.replicas[group], self.machines[group]

@@ -11,15 +11,32 @@ from math import inf
 from statistics import median_low
 from typing import Final, get_args
 
-from holdfast.protocol.frames import encode
+from msgspec.structs import replace
+
+from holdfast.protocol.frames import Kind, Options, encode
 from holdfast.protocol.levels import HARDENED
 from holdfast.protocol.messages import Msg
 from holdfast.protocol.stream import Connection
 
+from ..machine import LockMachine
+from ..machine.move_records import EndOldClaims, MoveResult, MoveStatus
 from ..raft import Replica
-from .control_messages import Configure, History, NodeReport, Reason, ReplicaReport, Steps, Transfer, decode_steps
+from .control_messages import (
+    Configure,
+    History,
+    MoveReply,
+    MoveRequest,
+    NodeReport,
+    Reason,
+    ReplicaReport,
+    Steps,
+    Transfer,
+    decode_move_request,
+    decode_steps,
+)
 from .engine_loop import EngineLoop
 from .keeper import ReplicaKeeper
+from .requests import GroupRequest, internal_request
 
 WINDOW_S: Final = 3.0
 """The time that a reported median covers."""
@@ -97,6 +114,7 @@ class StepExecutor:
         """Handle the controller's messages on a connection from the meta group's leader."""
         connection.receivers[Msg.SURVEY] = partial(self._on_survey, connection)
         connection.receivers[Msg.STEPS] = self._on_steps
+        connection.receivers[Msg.MOVE] = partial(self._on_move, connection)
 
     def _on_survey(self, connection: Connection, _group: int, request: int, _body: bytes) -> None:
         connection.send(Msg.SURVEY, 0, request, encode(self.report()))
@@ -104,16 +122,37 @@ class StepExecutor:
     def _on_steps(self, _group: int, _request: int, body: bytes) -> None:
         self.execute(decode_steps(body))
 
+    def _on_move(self, connection: Connection, _group: int, request: int, body: bytes) -> None:
+        connection.send(Msg.MOVE, 0, request, encode(self.serve_move(decode_move_request(body))))
+
+    def serve_move(self, request: MoveRequest) -> MoveReply:
+        """Propose the step of a move, if there is one, and return the group's status before it."""
+        machine, status = self._engine.machines.get(request.group), self._move_status(request.group)
+        if status is None or not isinstance(machine, LockMachine):
+            return MoveReply()
+        if request.step:
+            body = internal_request(Kind.MOVE, [Options(change=request.step)])
+            self._engine.services[request.group].write(GroupRequest(None, 0, body))
+            self._engine.wake()
+        return MoveReply(status, machine.exported if request.wants_export else b"")
+
+    def _move_status(self, group: int) -> MoveStatus | None:
+        replica, machine = self._changeable(group), self._engine.machines.get(group)
+        if replica is None or not isinstance(machine, LockMachine):
+            return None
+        return machine.move_status(machine.reading_ms(replica.elapsed_ms(self._now())))
+
     def report(self) -> NodeReport:
         now, engine = self._now(), self._engine
         return NodeReport(
-            tuple(map(_report_of, engine.host.replicas.values())),
+            tuple(_report_of(replica, self._move_status(group)) for group, replica in engine.host.replicas.items()),
             {peer: now - at for peer, at in self.connected_at.items()},
             self._syncs.read(sum(engine.syncs.counts), now),
             self._lateness.read(engine.timer_calls, now),
             self.keeps_leaders,
             self._keeper.version,
             zone=self._zone,
+            identity=self._keeper.identity,
         )
 
     def history(self) -> History:
@@ -133,6 +172,8 @@ class StepExecutor:
             self._set_learners(group, nodes)
         for step in steps.configures:
             self._configure(step)
+        for group, move in steps.claims_to_end.items():
+            self.serve_move(MoveRequest(group, encode(EndOldClaims(move))))
         for transfer in steps.transfers:
             if self.is_current(transfer):
                 extra = {"group": transfer.group, "target": transfer.target, "reason": transfer.reason}
@@ -158,7 +199,7 @@ class StepExecutor:
                 log.info("changing the voters", extra=extra)
 
     def _changeable(self, group: int) -> Replica | None:
-        """Return the group's replica if it leads, and the group is at a level at which its members may change."""
+        """Return the group's replica if it leads, and the group is at a level at which members and slots may change."""
         replica = self._engine.host.replicas.get(group)
         if replica is None or not replica.ready or self._engine.machines[group].level < HARDENED:
             return None
@@ -172,7 +213,7 @@ class StepExecutor:
         return replica.proposes and replica.term == transfer.term and transfer.target in _streaming(replica)
 
 
-def _report_of(replica: Replica) -> ReplicaReport:
+def _report_of(replica: Replica, moves: MoveStatus | None) -> ReplicaReport:
     return ReplicaReport(
         replica.group,
         replica.term,
@@ -184,6 +225,7 @@ def _report_of(replica: Replica) -> ReplicaReport:
         replica.config_index,
         replica.committed_config if replica.has_state else None,
         dict(replica.learners),
+        moves and replace(moves, last=MoveResult()),
     )
 
 

@@ -11,7 +11,8 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable
 
-from holdfast.protocol.layout import Layout
+from holdfast.protocol.layout import GroupLayout, Layout, Origin
+from holdfast.protocol.messages import NodeRecord
 
 from ..formation import layout_version, note_layout_version
 from ..raft.disk import Disk
@@ -26,14 +27,15 @@ class ReplicaKeeper:
 
     def __init__(
         self,
-        node: int,
+        node: NodeRecord,
         disk: Disk,
         engine: EngineLoop,
         *,
         on_added: Callable[[GroupService], None],
         on_removed: Callable[[GroupService], None],
     ) -> None:
-        self._node = node
+        self._node = node.node
+        self.identity = node.identity
         self._disk = disk
         self._engine = engine
         self._on_added = on_added
@@ -53,13 +55,26 @@ class ReplicaKeeper:
         if layout.version > self.version:
             note_layout_version(self._disk, layout.version)
             self.version = layout.version
-        wanted, present = set(layout.groups_of(self._node)), set(self._engine.services)
-        for group in sorted(present - wanted):
+        wanted = {each.group: each for each in layout.groups if each.includes(self._node)}
+        present = set(self._engine.services)
+        for group in sorted(present - wanted.keys()):
             self._on_removed(self._engine.remove_replica(group))
             log.info("deleted a replica", extra={"group": group, "layout": layout.version})
-        for group in sorted(wanted - present):
-            self._on_added(self._engine.add_replica(group))
+        for group in sorted(wanted.keys() - present):
+            origin = self.origin_to_start_from(wanted[group])
+            self._on_added(self._engine.found_replica(group, origin) if origin else self._engine.add_replica(group))
             log.info("created a replica", extra={"group": group, "layout": layout.version})
+
+    def origin_to_start_from(self, group: GroupLayout) -> Origin | None:
+        """Return the genesis of an added group, if this node is one of its founders and has never had a replica of it.
+
+        Otherwise the node may have voted or acknowledged entries, on this disk or on one that was lost. It must then
+        wait for a snapshot.
+        """
+        origin = group.origin
+        if origin is None or origin.founders.get(self._node) != self.identity or self._node not in group.voters:
+            return None
+        return origin if self._engine.journal.stored(group.group).tombstone is None else None
 
     def is_outdated(self, layout: Layout) -> bool:
         return layout.version < self.version

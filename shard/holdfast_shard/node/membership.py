@@ -14,9 +14,10 @@ from holdfast.protocol.layout import GroupLayout, Layout
 from holdfast.protocol.zones import nodes_in
 
 from ..machine import META_GROUP
-from ..machine.layout import Committed, Joined, Record, Wanted, Zoned
+from ..machine.layout import Added, Committed, Joined, Record, Wanted, Zoned
+from ..machine.move_records import MoveStatus
 from .control_messages import Configure, NodeReport, ReplicaReport, Transfer
-from .placement import place, wanted_size
+from .placement import MOVES_MAX, place, wanted_size
 from .planning import find_leaders, has_caught_up, replicas_by_group
 
 
@@ -46,16 +47,18 @@ class MembershipPlan:
         self.changing = {group.group for group in layout.groups if group.newcomers or group.outgoing}
         """The groups that are adding or removing a voter."""
 
-    def choose(self, *, is_placed: bool = False) -> None:
+    def choose(self, *, is_placed: bool = False, may_add: bool = True) -> None:
         """Choose the next step of every group.
 
         ``is_placed`` means that an earlier round found nothing to change in this layout with the same nodes up. The
-        placement, which is the costly part, is then not repeated.
+        placement, which is the costly part, is then not repeated. Without ``may_add``, no group is added.
         """
         self._record_zones()
         if self.records:
             return  # The placement must take the new zones into account.
-        placement = self._place(keep=is_placed)
+        new = range(len(self._layout.groups), self._layout.lock_groups + 1)[: MOVES_MAX if may_add else 0]
+        placement = self._place(new, keep=is_placed and not new)
+        self._add_groups({group: placement[group] for group in new})
         for group in self._layout.groups:
             obstacle = self._record(group, placement[group.group]) or self._advance(group)
             if obstacle is not None:
@@ -64,6 +67,11 @@ class MembershipPlan:
             if node.state == "joining":
                 self.waiting.append(self._finish_joining(node.node, placement))
 
+    def move_statuses(self) -> dict[int, MoveStatus]:
+        """Return the status of each group whose leader can take part in a move of slots."""
+        statuses = {group: self._replicas[group][leader].moves for group, leader in self.leaders.items()}
+        return {group: status for group, status in statuses.items() if status is not None}
+
     def _record_zones(self) -> None:
         for node in self._layout.nodes:
             report = self._reports.get(node.node)
@@ -71,12 +79,22 @@ class MembershipPlan:
                 self.records.append(Zoned(node.node, report.zone))
                 self.waiting.append(Waiting(META_GROUP, "catching_up", f"node {node.node} has a new zone"))
 
-    def _place(self, *, keep: bool) -> dict[int, set[int]]:
+    def _place(self, new: Iterable[int], *, keep: bool) -> dict[int, set[int]]:
         if keep:
             return {group.group: group.wanted for group in self._layout.groups}
         connected = {peer for report in self._reports.values() for peer in report.connected_s}
         down = {each.node for each in self._layout.nodes} - connected - self._reports.keys()
-        return place(self._layout, self._reports.keys(), down, self.leaders)
+        return place(self._layout, self._reports.keys(), down, self.leaders, new)
+
+    def _add_groups(self, placement: Mapping[int, set[int]]) -> None:
+        """Record new groups. A group is added only with all its replicas, because it gets slots at once."""
+        layout = self._layout
+        for group, nodes in placement.items():
+            if len(nodes) < layout.replicas:
+                need = f"group {group} needs {layout.replicas} nodes to be added{self._silent(layout.staying)}"
+                self.waiting.append(Waiting(group, "node_down", need))
+                return
+            self.records.append(Added(group, {node: self._reports[node].identity for node in sorted(nodes)}))
 
     def _finish_joining(self, node: int, placement: Mapping[int, set[int]]) -> Waiting:
         """Record that a node has joined, once it votes wherever it is wanted."""

@@ -12,6 +12,8 @@ from functools import partial
 from itertools import combinations, takewhile
 from typing import Final
 
+from msgspec.structs import replace
+
 from holdfast.protocol.layout import GroupLayout, Layout, meta_replicas
 from holdfast.protocol.zones import region_of
 
@@ -31,13 +33,15 @@ def wanted_size(layout: Layout, group: int) -> int:
 
 
 def place(
-    layout: Layout, up: Collection[int], down: Collection[int], leaders: Mapping[int, int]
+    layout: Layout, up: Collection[int], down: Collection[int], leaders: Mapping[int, int], new: Iterable[int] = ()
 ) -> dict[int, set[int]]:
     """Return the voters that each group should have. A group gets fewer than it wants if too few nodes are up.
 
     Only a node that is ``up`` becomes a newcomer, and only for one that is ``down`` is a choice taken back. A node that
-    is in neither collection has not responded yet, although other nodes are connected to it.
+    is in neither collection has not responded yet, although other nodes are connected to it. ``new``
+    names the groups that are about to be added.
     """
+    layout = replace(layout, groups=(*layout.groups, *(GroupLayout(group, ()) for group in new)))
     placement = _Placement(layout, up, down, leaders)
     for group in layout.groups:
         placement.resize(group, wanted_size(layout, group.group))
@@ -58,7 +62,9 @@ class _Placement:
         self._leaders = leaders
         self.wanted: dict[int, set[int]] = {}
         self._load: Counter[int] = Counter()
-        """The number of lock groups that want each node. The meta group causes little work, so it does not count."""
+        """The number of working groups that want each node."""
+        self._working = range(META_GROUP + 1, layout.lock_groups + 1)
+        """The groups that should have slots. The meta group and drained groups cause little work."""
         for group in layout.groups:
             self.wanted[group.group] = set()
             for node in group.wanted & self._staying:
@@ -129,7 +135,7 @@ class _Placement:
     def _evening_move(self) -> _Move | None:
         nodes = sorted(self._staying, key=lambda node: (self._load[node], node))
         for source in takewhile(lambda node: self._has_room(node, nodes[0]), reversed(nodes)):
-            held = [each for each in self._groups if each.group != META_GROUP and source in self.wanted[each.group]]
+            held = [each for each in self._groups if each.group in self._working and source in self.wanted[each.group]]
             for target in takewhile(partial(self._has_room, source), nodes):
                 groups = [each for each in held if self._may_move(each, source, target)]
                 if groups:
@@ -191,8 +197,8 @@ class _Placement:
 
     def _add(self, group: GroupLayout, node: int) -> None:
         self.wanted[group.group].add(node)
-        self._load[node] += group.group != META_GROUP
+        self._load[node] += group.group in self._working
 
     def _drop(self, group: GroupLayout, node: int) -> None:
         self.wanted[group.group].remove(node)
-        self._load[node] -= group.group != META_GROUP
+        self._load[node] -= group.group in self._working

@@ -27,12 +27,14 @@ def choose_steps(
     late: Collection[int] = (),
     changing: Collection[int] = (),
     preferred: Collection[int] = (),
+    drained: Collection[int] = (),
 ) -> Steps:
     """Return the transfers that take leaders off slow nodes, or else into the leader zone, or else spread them evenly.
 
     ``late`` names the nodes whose reports are from an earlier round. They may have stopped, so they take over nothing.
     ``changing`` names the groups whose voters are changing. They do not move for balance, because a new leader would
-    send its learners another snapshot. ``preferred`` names the nodes in the leader zone.
+    send its learners another snapshot. ``preferred`` names the nodes in the leader zone. ``drained`` names
+    the groups that should have no slots, which balance ignores.
     """
     slow = find_slow(reports)
     slow_s = {node: age_s for node, age_s in history.slow_s.items() if age_s < RECOVERED_S} | dict.fromkeys(slow, 0.0)
@@ -42,7 +44,7 @@ def choose_steps(
     if not plan.transfers:
         plan.attract()
     if not plan.transfers:
-        plan.balance()
+        plan.balance(drained)
     moved_s |= {each.group: 0.0 for each in plan.transfers if each.reason == "balance"}
     return Steps(tuple(plan.transfers), slow, tuple(plan.waiting), History(slow_s, moved_s))
 
@@ -166,8 +168,9 @@ class _Plan:
                     why = ", and ".join(obstacles.values())
                     self.waiting.append(f"group {group} should move into the leader zone, but {why}")
 
-    def balance(self) -> None:
+    def balance(self, ignored: Collection[int]) -> None:
         """Move groups towards nodes that lead at least two fewer. Each node takes part in at most one transfer."""
+        self._led = {node: [group for group in led if group not in ignored] for node, led in self._led.items()}
         # A group that moved now could not move again when a node that has just connected becomes eligible.
         newcomer = next(self._newcomers(), "")
         busy: set[int] = set()

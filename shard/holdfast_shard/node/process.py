@@ -181,7 +181,7 @@ class Node:
                 extra={"torn": str(self.engine.journal.torn)},
             )
         self.keeper = ReplicaKeeper(
-            number, disk, self.engine, on_added=self._replica_added, on_removed=self._replica_removed
+            self.record, disk, self.engine, on_added=self._replica_added, on_removed=self._replica_removed
         )
         self.roles = Roles(number, self.engine, self._publish_roles)
         self._reporter = UsageReporter(

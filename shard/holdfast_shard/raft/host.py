@@ -132,7 +132,7 @@ class MultiRaftHost(ReplicaHost):
         for group in sorted(machines):
             stored = recovered.get(group)
             snapshot = snapshots[group].latest(stored.tombstone if stored else None)
-            self._start(group, machines[group], stored, snapshots[group], snapshot, now)
+            self._start(group, machines[group], stored, snapshots[group], snapshot, now, fresh=fresh)
 
     def _start(
         self,
@@ -142,10 +142,12 @@ class MultiRaftHost(ReplicaHost):
         store: SnapshotStore,
         snapshot: Snapshot | None,
         now: float,
+        *,
+        fresh: bool,
     ) -> Replica:
         replica = self.replicas[group] = Replica(
-            group, self.node, self._genesis[group], self, machine, self._journal, stored, store, snapshot,
-            self._rng, self._config, self._stopwatch, now, self._fresh,
+            group, self.node, self._genesis.get(group, ()), self, machine, self._journal, stored, store, snapshot,
+            self._rng, self._config, self._stopwatch, now, fresh,
         )  # fmt: skip
         self._armed[group] = replica.elections.deadline
         heapq.heappush(self._timers, (replica.elections.deadline, group))
@@ -166,7 +168,21 @@ class MultiRaftHost(ReplicaHost):
             if self._journal.stored(group).tombstone is None:
                 # Otherwise one of the group's first voters would start with an empty log.
                 self._journal.append_tombstone(group, 0, 0)
-            return self._start(group, machine, self._journal.stored(group), snapshots, None, now)
+            return self._start(group, machine, self._journal.stored(group), snapshots, None, now, fresh=self._fresh)
+        except Exception:
+            self.halt()
+            raise
+
+    def found_replica(self, group: int, machine: StateMachine, snapshots: SnapshotStore, now: float) -> Replica:
+        """Start one of the first replicas of a new group from its snapshot, which must list the voters.
+
+        The replica votes at once even on a replacement node, because the lost disk has never had this group.
+        """
+        assert group not in self.replicas, "the group already has a replica here"
+        if self.halted:
+            raise self._stopped()
+        try:
+            return self._start(group, machine, None, snapshots, snapshots.latest(), now, fresh=False)
         except Exception:
             self.halt()
             raise
