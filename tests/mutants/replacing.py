@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from holdfast_shard.node.process import Node
 from holdfast_shard.replacement import Replacement
 
 from .mutant import Mutant, Promise, Selection, patch
@@ -24,5 +25,10 @@ MUTANTS = (
     Mutant(
         "replacing: an outdated layout is used", Promise.KEPT,
         patch(Replacement, "_check_layout", lambda self: None), _TESTS,
+    ),
+    Mutant(
+        "replacing: a node counts as caught up under an outdated layout", Promise.KEPT,
+        patch(Node, "_has_caught_up", lambda self: all(each.may_vote for each in self.engine.host.replicas.values())),
+        (Selection(("tests/shard/node/test_joining.py",)),),
     ),
 )  # fmt: skip

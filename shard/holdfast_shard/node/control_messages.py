@@ -95,6 +95,8 @@ class Steps(msgspec.Struct, frozen=True):
     learners: dict[int, tuple[int, ...]] = {}
     """The learners that the leader of each of these groups should have from now on. Other groups keep theirs."""
     configures: tuple[Configure, ...] = ()
+    layout_version: int = 0
+    """The version of the controller's layout."""
     claims_to_end: dict[int, int] = {}
     """The groups that should end the claims of release 0.4.0, each with the move that makes this necessary."""
 

@@ -219,6 +219,7 @@ class Controller:
             transfers=(*plan.transfers, *steps.transfers),
             learners=plan.learners,
             configures=tuple(plan.configures),
+            layout_version=meta.layout.version,
             claims_to_end=mover.claims_to_end(),
         )
         self._publish(meta, reports, plan.leaders, (*plan.waiting, *slots_waiting))

@@ -102,6 +102,8 @@ class StepExecutor:
         self._slow = ""
         self._history = History()
         self._heard_at = -inf
+        self.knows_layout = False
+        """Whether the node has acted on a layout as new as a controller's, at some time since it started."""
         self.transfers: dict[Reason, int] = dict.fromkeys(get_args(Reason), 0)
         """The number of transfers that this node has started for the controller."""
 
@@ -168,6 +170,9 @@ class StepExecutor:
         if slow and self._node not in self._history.slow_s:
             log.warning("this node is slow", extra={"why": slow})
         self._slow, self._history, self._heard_at = slow, steps.history, self._now()
+        if not self.knows_layout and self._keeper.version >= steps.layout_version:
+            self.knows_layout = True
+            self._engine.wake()
         for group, nodes in steps.learners.items():
             self._set_learners(group, nodes)
         for step in steps.configures:

@@ -154,4 +154,6 @@ def _explained(error: Exception) -> str:
         )
     if isinstance(error, BadMessage):
         return f"{error} (is this a node, and has the cluster been upgraded?)"
+    if isinstance(error, ConnectionResetError):
+        return f"{error} (if the cluster uses TLS, check --tls-cert, --tls-key and --tls-ca)"
     return str(error) or "no response in time"

@@ -409,6 +409,10 @@ class Node:
             self.engine.has_usage_news = self._reporter.after_turn()
 
     def _has_caught_up(self) -> bool:
+        """Return whether this replacement has all the replicas that the lost disk had, and each of them may vote."""
+        # The layout that "holdfast node replace" copied from the survivors may be older than that of the lost disk.
+        if self.formation.requires >= HARDENED and not self.executor.knows_layout:
+            return False
         replicas = self.engine.host.replicas.values()
         return not self.keeper.is_outdated(self.members.layout) and all(replica.may_vote for replica in replicas)
 

@@ -16,7 +16,16 @@ from holdfast.protocol.levels import KNOWN
 from holdfast.protocol.messages import Msg
 from holdfast.servers.formation import FormationError
 from holdfast.servers.meta_leader import MetaLeader
-from holdfast_shard.formation import BEGUN_FILE, FORMATION_FILE, IDENTITY_FILE, fill_directory, new_formation
+from holdfast_shard.formation import (
+    BEGUN_FILE,
+    FORMATION_FILE,
+    FRESH_FILE,
+    IDENTITY_FILE,
+    fill_directory,
+    layout_version,
+    new_formation,
+    renew_formation,
+)
 from holdfast_shard.node import controller, joining, joins, peers, readiness
 from holdfast_shard.node.environment import NodeEnvironment
 from holdfast_shard.node.exchange import exchange
@@ -25,6 +34,7 @@ from holdfast_shard.node.joining import JoinRefused, JoinSettings, join
 from holdfast_shard.node.members import MEMBERS_FILE
 from holdfast_shard.node.process import Node, NodeRemoved
 from holdfast_shard.node.readiness import ReadyPort
+from holdfast_shard.replacement import Replacement
 from tests.simulation.disk import SimDisk
 from tests.support.polling import until
 from tests.support.ports import free_addresses
@@ -37,7 +47,7 @@ class Cluster:
         self.addresses = free_addresses(4)
         self.formation = new_formation(self.addresses[:1], 1, 1, 0).formation
         self.token = new_join_token(self.formation.cluster)
-        self.nodes, self.serving = {}, {}
+        self.nodes, self.serving, self.disks = {}, {}, {}
 
     async def change(self, action):
         change = Change(secrets.token_bytes(16), self.formation.tenants[0].keys[0].id, "", 0, action)
@@ -51,6 +61,7 @@ class Cluster:
     async def start(self, disk, **options):
         node = Node(NodeEnvironment(disk), **options)
         await node.run()
+        self.disks[node.record.node] = disk
         self.nodes[node.record.node], self.serving[node.record.node] = node, asyncio.create_task(node.serve())
         return node
 
@@ -98,6 +109,33 @@ async def test_zone_is_recorded_at_the_join_and_follows_the_last_start(cluster):
     assert cluster.layout.node(2).zone == "eu/a"
     await cluster.start(disk, zone="eu/b")
     await until(lambda: cluster.layout.node(2).zone == "eu/b")
+
+
+@pytest.mark.parametrize("has_become_voter", [False, True])
+async def test_replacement_stays_fresh_until_it_knows_the_controllers_layout(cluster, monkeypatch, has_become_voter):
+    monkeypatch.setattr(peers, "DOWN_S", 0.05)
+    await cluster.add(1)
+    await until(lambda: layout_version(cluster.disks[1]) == cluster.layout.version)
+    replacement, new = Replacement(2, [cluster.disks[1].copy()], "new"), SimDisk()
+    replacement.fill(new)
+    if has_become_voter:
+        await cluster.add(2)
+        await until(lambda: cluster.layout.groups[0].voters == (1, 2, 3))
+    survivors = [disk for number, disk in cluster.disks.items() if number != 2]
+    for number in list(cluster.nodes):
+        await cluster.stop(number)
+
+    node = await cluster.start(new)
+    await until(node.peers.down)
+    assert not node.engine.services
+    assert new.exists(FRESH_FILE), "the lost disk may have had replicas that this layout does not show"
+
+    for disk in survivors:
+        disk.kill()
+        renew_formation(disk, replacement.formation)
+        await cluster.start(disk)
+    await until(lambda: not new.exists(FRESH_FILE))
+    assert [replica.may_vote for replica in node.engine.host.replicas.values()] == [True] * has_become_voter
 
 
 async def test_interrupted_newcomer_gets_the_same_number(cluster):
