@@ -18,6 +18,15 @@ from holdfast_router.operations.signed_text import SESSION, Cursor, SessionKey
 from holdfast_shard.machine import LockMachine, MetaMachine, build_entry
 from holdfast_shard.machine.joins import Join
 from holdfast_shard.machine.layout import Arrangement, Committed, Wanted
+from holdfast_shard.machine.move_records import (
+    EndOldClaims,
+    ExportSlots,
+    ImportSlots,
+    MovedCounter,
+    MovedMark,
+    MovedRequest,
+    PauseSlots,
+)
 from holdfast_shard.raft import messages as peers
 from holdfast_shard.raft.journal import Journal
 from holdfast_shard.raft.segments import GroupSummary, Tombstone, encode_checkpoint
@@ -52,6 +61,16 @@ def _coordination() -> list[Op]:
     ]
 
 
+def _move_steps() -> list[bytes]:
+    rows = (
+        MovedCounter(1, 9),
+        MovedMark(1, 1, "q/a", 2, 9, 5000),
+        MovedRequest(1, 3, bytes(16), 5, True, True, 9, None),
+    )
+    steps = [PauseSlots(1, (0, 2), 250), ExportSlots(1, (0, 2)), ImportSlots(1, (1, 3), rows, 7, 8, 9), EndOldClaims(1)]
+    return list(map(encode, steps))
+
+
 def _machine() -> LockMachine:
     """Return a state machine that has a row of every kind."""
     cluster = Cluster()
@@ -63,6 +82,7 @@ def _machine() -> LockMachine:
     one.acquire("b", ttl=100)
     cluster.client().acquire("a", steal=True, wait=5000)
     cluster.client(3).run(_coordination())
+    cluster.entry(frame(0, section(0, 0, [Op(Kind.MOVE, options=Options(change=each)) for each in _move_steps()[:2]])))
     cluster.pass_time(200)
     return cluster.machine
 
@@ -101,6 +121,7 @@ def seeds() -> dict[str, list[bytes]]:
     arranged.apply(1, 1, build_entry(1, 5, [arrange]))
     good = {
         "frame": [frame(1, register), body],
+        "move_step": _move_steps(),
         "answers": [encode(Answers(b"\x05", [0], [0], {0: [2, "why"]}))],
         "events": [encode([Event(1, 1, 3, 2, 2, "a", 9, 0, 1, 3, "deploy")])],
         "hello": [encode(messages.Hello(1, "client", "hf_x"))],

@@ -9,6 +9,7 @@ import struct
 import zlib
 from collections.abc import Callable, Iterator
 from contextlib import suppress
+from dataclasses import replace
 from typing import Any, Final, get_args
 
 from holdfast.protocol import administration, changes, frames, layout, messages
@@ -35,6 +36,7 @@ from holdfast_shard.raft.segments import (
 from holdfast_shard.raft.snapshots import SnapshotDamaged, SnapshotStore
 from tests.fuzz.targets_of_agent import agent_request
 from tests.fuzz.targets_of_fronts import grpc_request, http_request, signed_text
+from tests.shard.machine import invariants
 from tests.shard.machine.driver import Op, frame, section
 from tests.simulation.disk import SimDisk
 
@@ -149,6 +151,16 @@ def machine(data: bytes) -> None:
     meta.apply(2, 1, build_entry(1, 5, [data]))
     meta.read(data)
     MetaMachine(META).restore(meta.export())
+
+
+def move_step(data: bytes) -> None:
+    """Apply the bytes as a step of a move, in a group that owns every other slot."""
+    locks, restored = LockMachine(replace(GENESIS, slots=GENESIS.slots[::2])), LockMachine(GENESIS)
+    step = Op(frames.Kind.MOVE, options=frames.Options(change=data))
+    locks.apply(1, 1, build_entry(1, 5, [frame(0, section(0, 0, [step]))]))
+    invariants.check_rows(locks)
+    restored.restore(locks.export())
+    assert restored.rows_digest() == locks.rows_digest()
 
 
 def snapshot_rows(data: bytes) -> None:
@@ -277,6 +289,7 @@ TARGETS: Final[dict[str, Target]] = {
     "stream": stream,
     "entry": entry,
     "machine": machine,
+    "move_step": move_step,
     "snapshot_rows": snapshot_rows,
     "meta_rows": meta_rows,
     "snapshot_file": snapshot_file,

@@ -9,9 +9,20 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass
 
-from holdfast.protocol.frames import BY_HOLDER, SDK_HELD, Event, EventKind, HoldsView, Kind, Stamped, Status
+from holdfast.protocol.frames import (
+    BY_HOLDER,
+    FOLLOWS_TABLE_UNHELD,
+    SDK_HELD,
+    Event,
+    EventKind,
+    HoldsView,
+    Kind,
+    Stamped,
+    Status,
+)
 from holdfast.protocol.levels import NEWEST
-from tests.shard.machine.reference import Answer, Asked, operations_of
+from tests.shard.machine.reference import Answer
+from tests.shard.machine.reference_requests import Asked, operations_of
 
 LeaseKey = tuple[int, int, int]
 """The (tenant, client, lease number) that identifies a lease."""
@@ -76,6 +87,7 @@ class Beliefs:
                 self._asked[tenant, client, asked.seq] = clock
                 new.append(at)
                 marks = asked.token == SDK_HELD or (level >= 3 and asked.token > SDK_HELD)
+                marks &= level < 5 or (asked.kind, asked.token) != (Kind.CLAIM, FOLLOWS_TABLE_UNHELD)
                 if level >= 2 and asked.kind in (Kind.ACQUIRE, Kind.CLAIM) and marks:
                     self._believers.add((tenant, client, asked.seq))
         for event in events:

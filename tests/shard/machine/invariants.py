@@ -54,6 +54,7 @@ def check_rows(machine: LockMachine) -> None:
         for tenant, names in table.items():
             for name, lock in names.items():
                 assert (lock.slot, lock.tenant.number, lock.name) == (slot, tenant, name)
+                assert slot == POOLS or machine.owns(slot), "a slot leaves with all its rows"
                 assert lock_table.tenants.get(tenant) is lock.tenant
                 assert lock.is_closed == (lock.bucket is not None)
                 assert lock.is_closed == (lock.closed_until > lock_table.clock) or is_behind(lock_table, lock.tenant)
@@ -94,6 +95,7 @@ def check_rows(machine: LockMachine) -> None:
                         "whoever can be granted is granted"
                     )
     assert lock_table.handed_over == handed_over
+    _check_moves(machine)
     for number, tenant_row in lock_table.tenants.items():
         assert tenant_row.held == held.get(number, 0)
         assert list(tenant_row.delegated) == sorted(delegated.get(number, ()), key=lambda hold: hold.token)
@@ -123,6 +125,16 @@ def check_rows(machine: LockMachine) -> None:
     for number, tenant_row in lock_table.tenants.items():
         assert tenant_row.clients == clients.get(number, 0)
         assert (tenant_row.bucket is not None) == tenant_row.is_gone
+
+
+def _check_moves(machine: LockMachine) -> None:
+    lock_table, index = machine._lock_table, {}
+    for number, tenant in lock_table.tenants.items():
+        for past in tenant.request_ids.records():
+            index.setdefault(past.slot, {})[number, past.key] = past
+    assert lock_table.request_index == index
+    assert all(map(machine.owns, index)), "a slot leaves with its request ids"
+    assert all(machine.knows(*client) for client in lock_table.moves.old_claimers)
 
 
 def _check_session(session: Session) -> None:

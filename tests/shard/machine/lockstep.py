@@ -12,9 +12,11 @@ from functools import cache
 from typing import Any
 
 import msgspec
+from msgspec.structs import replace
 
 from holdfast.protocol.frames import (
     EACH_CALLER,
+    FOLLOWS_TABLE_UNHELD,
     GONE,
     LEFT,
     SDK_HELD,
@@ -31,7 +33,16 @@ from holdfast.protocol.frames import (
 )
 from holdfast.protocol.levels import COORDINATING, STAMP_MIN
 from holdfast.protocol.limits import DELEGATED_TOKENS_MAX, FREED_PER_ENTRY_MAX, SLOTS
+from holdfast.protocol.names import slot_of
 from holdfast_shard.machine import Control, EntryResult, Genesis, LockMachine, build_entry
+from holdfast_shard.machine.move_records import (
+    EndOldClaims,
+    ExportSlots,
+    ImportSlots,
+    MovedCounter,
+    PauseSlots,
+    decode_import,
+)
 from tests.shard.machine import invariants
 from tests.shard.machine.beliefs import Belief, Beliefs
 from tests.shard.machine.driver import GENESIS, Op, section, stamped
@@ -49,12 +60,16 @@ from tests.shard.machine.steps import (
     Export,
     Join,
     Look,
+    Move,
     Pass,
     Rise,
     Step,
     Stray,
     Swap,
 )
+
+FLAGS = (SDK_HELD, 0, SDK_HELD + 3, SDK_HELD + 1, SDK_HELD + DELEGATED_TOKENS_MAX + 1, FOLLOWS_TABLE_UNHELD)
+"""The token column of an acquire or a claim, by ``Do.back``."""
 
 
 @dataclass(slots=True)
@@ -95,6 +110,8 @@ class World:
         self.pending: list[Stamped] = []
         self.tokens: dict[tuple[int, str], list[int]] = {}
         self.copy: Copy | None = None
+        self.exports: list[ImportSlots] = []
+        """The exports whose slots have not returned yet."""
         self.beliefs = Beliefs(self._holds_of)
         self.seen: dict[str, int] = {}
         self._elect(Elect())
@@ -136,6 +153,8 @@ class World:
                 self._close()
             case Look():
                 self._look(step)
+            case Move():
+                self._move(step)
             case Swap():
                 machine = LockMachine(self.genesis)
                 machine.restore(list(self.machine.export()))
@@ -212,7 +231,7 @@ class World:
                 caller.sessions.append(op.seq)
             case Kind.ACQUIRE | Kind.CLAIM:
                 op.lease = back_in(caller.sessions, step.lease - 1) if step.lease else 0
-                op.token = (SDK_HELD, 0, SDK_HELD + 3, SDK_HELD + 1, SDK_HELD + DELEGATED_TOKENS_MAX + 1)[step.back]
+                op.token = FLAGS[step.back]
                 if not op.lease:
                     caller.leases.append(op.seq)
             case Kind.MARK:
@@ -240,6 +259,25 @@ class World:
             case Kind.END if op.options is None or not op.options.session:
                 op.lease = back_in(caller.leases, step.back)
         return op
+
+    def _move(self, step: Move) -> None:
+        moving = self.reference.moving
+        number = moving.last.move + 1
+        slots = tuple(dict.fromkeys(slot_of(tenant, NAMES[name]) for name in step.names for tenant in (1, 2)))
+        if step.action == "pause":
+            made = PauseSlots(number, slots, step.amount, step.end_old_claims)
+        elif step.action == "export":
+            made = ExportSlots(number, slots, step.end_old_claims)
+        elif step.action == "end":
+            made = EndOldClaims(moving.claims_to_end or number)
+        elif self.exports and not any(batch.tenant == 0 for batch in self.pending):
+            made = _returning(self.exports.pop(0), number, step.amount)
+        else:
+            return
+        self.sent.append(stamped(0, section(0, 0, [Op(Kind.MOVE, options=Options(change=encode(made)))])))
+        self.pending.append(self.sent[-1])
+        if step.closes or step.action == "export":
+            self._close()
 
     def _elect(self, step: Elect) -> None:
         self._close()
@@ -295,6 +333,7 @@ class World:
         elapsed_ms = self.elapsed if elapsed_ms is None else elapsed_ms
         encoded_frames = [encode(frame) for frame in frames]
         payload = None if stamp is None else build_entry(stamp, elapsed_ms, encoded_frames, control)
+        exported = self.machine.exported
         result = self.machine.apply(self.index, self.term, payload)
         expected = self.reference.apply(self.term, stamp, elapsed_ms, frames, control)
         if self.copy is not None:
@@ -305,6 +344,8 @@ class World:
         if result.refused:
             return []
         self._learn(frames, answers)
+        if self.machine.exported is not exported and decode_import(self.machine.exported).slots:
+            self.exports.append(decode_import(self.machine.exported))
         # Use real time, because the group clock may pause but must never run faster.
         self.beliefs.told(self.real_ms, frames, answers, result.events, self.reference.level)
         for belief in self.beliefs.living(self.real_ms):
@@ -327,7 +368,8 @@ class World:
         body = section(0, 0, [Op(Kind.CHECK, 0, belief.name, token=belief.token)])
         answers = decode_answer_list(self.machine.read(encode([stamped(belief.tenant, body)])))[0]
         # The group does not know which token of a delegated hold is in use.
-        return answers.statuses in (bytes([Status.OK]), bytes([Status.MOVED]))
+        is_owned = self.machine.owns(slot_of(belief.tenant, belief.name))
+        return is_owned and answers.statuses in (bytes([Status.OK]), bytes([Status.MOVED]))
 
     def _holds_of(self, tenant: int, client: int, lease: int) -> HoldsView:
         body = section(client, 0, [Op(Kind.HOLDS, lease=lease)])
@@ -357,7 +399,9 @@ class World:
 
     def _compare(self) -> None:
         machine, reference = self.machine, self.reference
-        assert machine.clock_ms == reference.clock
+        assert (machine.clock_ms, machine.stamp) == (reference.clock, reference.stamp)
+        status = machine.move_status()
+        assert (status.last, status.claims_to_end) == (reference.moving.last, reference.moving.claims_to_end)
         assert machine.backlog or not reference.backlog(), "a leader goes on until nothing is left"
         counted = {tenant: counts for tenant, counts in machine._inspection.tenants() if tenant in TENANTS}
         for tenant, counts in counted.items():
@@ -438,6 +482,14 @@ def owned_slots() -> tuple[int, ...]:
     stamps = [stamped(tenant, section(0, 0, [Op(Kind.ACQUIRE, 0, "elsewhere")])) for tenant in set(TENANTS)]
     foreign = {int.from_bytes(stamp.slots, "little") for stamp in stamps}
     return tuple(slot for slot in range(SLOTS) if slot not in foreign)
+
+
+def _returning(export: ImportSlots, number: int, ahead: int) -> ImportSlots:
+    """Return the import with which another group gives the slots back, after it has issued tokens of its own."""
+    rows = [
+        replace(row, last_token=row.last_token + ahead) if isinstance(row, MovedCounter) else row for row in export.rows
+    ]
+    return replace(export, move=number, rows=tuple(rows), stamp=export.stamp + ahead // 1000)
 
 
 def back_in(numbers: list[int], back: int) -> int:

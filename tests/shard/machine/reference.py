@@ -6,16 +6,13 @@ wording is not part of the contract.
 
 from __future__ import annotations
 
-import re
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from math import inf
 
 import msgspec
 
-from holdfast.protocol.errors import InvalidName
 from holdfast.protocol.frames import (
     BY_HOLDER,
-    EACH_CALLER,
     FOLLOWS_TABLE,
     FOLLOWS_TABLE_UNHELD,
     FOR_OTHER,
@@ -26,7 +23,6 @@ from holdfast.protocol.frames import (
     Kind,
     MarkKind,
     Mode,
-    OperationBatch,
     Options,
     QuotaShare,
     Reason,
@@ -38,21 +34,27 @@ from holdfast.protocol.limits import (
     ANSWERS_PER_CLIENT_MAX,
     CACHE_TTL_MS_MAX,
     DELEGATED_TOKENS_MAX,
-    DELEGATED_TTL_MS_MAX,
-    LOCK_DELAY_MS_MAX,
     MARK_TTL_MS_MAX,
     METADATA_BYTES_MAX,
-    PERMITS_MAX,
-    REASON_BYTES_MAX,
     SESSION_ID_BYTES,
     TOKEN_MAX,
-    TTL_MS_MAX,
-    TTL_MS_MIN,
     WAIT_MS_MAX,
 )
-from holdfast.protocol.names import check_name, slot_of, tag_of
+from holdfast.protocol.names import slot_of, tag_of
 from holdfast_shard.machine import Control, Genesis
+from holdfast_shard.machine.move_records import decode_move_step
 from tests.shard.machine.reference_book import Book
+from tests.shard.machine.reference_moves import Moving
+from tests.shard.machine.reference_requests import (
+    Asked,
+    good_name,
+    good_options,
+    good_path,
+    good_texts,
+    good_ttl,
+    is_plain,
+    operations_of,
+)
 from tests.shard.machine.reference_rows import Allotted, Client, Hold, Lease, Mark, Name, Waiter
 
 Answer = tuple[int, int, int, object]
@@ -66,27 +68,10 @@ CANCELLED: Answer = (Status.CANCELLED, 0, 0, None)
 LIMITS = (Status.TOO_MANY_WAITERS, Status.QUOTA_TTL, Status.QUOTA_METADATA)
 
 
-@dataclass(frozen=True, slots=True)
-class Asked:
-    """One operation, extracted from the columns of its batch."""
-
-    kind: int
-    seq: int
-    name: str
-    lease: int
-    token: int
-    ttl: int
-    wait: int
-    options: Options
-    caller: str = ""
-    tree: int = 0
-    """The arrival number of a tree lock."""
-
-
 class Reference(Book):
     def __init__(self, freed_max: int, genesis: Genesis) -> None:
         super().__init__(freed_max)
-        self.owned = frozenset(genesis.slots)
+        self.moving = Moving(self, genesis.slots)
         for quota_share in genesis.quota_shares:
             self._allot(quota_share)
         self.term = 0
@@ -113,6 +98,7 @@ class Reference(Book):
         answers = [[self._section(stamped) for stamped in sections] for sections in frames]
         self.settle()
         self.serve()
+        self.moving.finish_entry()
         events: list[object] = list(self.events)
         self.events = []
         return answers, events
@@ -127,13 +113,14 @@ class Reference(Book):
         if before < 4 <= self.level:
             self.diaries.clear()
         if before < 5 <= self.level:
+            self.moving.old_claimers = [waiter.lease.client for waiter in self.waiters if waiter.wants]
             for lease in self.leases:
                 lease.forgotten = min([row[0] - 1 for row in lease.lost], default=lease.change) * (not lease.dead)
         if self.level >= 2 and control.stamp > self.stamp:
             self.stamp, self.stamped_ms = control.stamp, self.clock
 
     def owns(self, name: Name) -> bool:
-        return name[1] != "" and slot_of(*name) in self.owned
+        return name[1] != "" and slot_of(*name) in self.moving.owned
 
     def _section(self, stamped: Stamped) -> list[Answer]:
         section = stamped.batch
@@ -166,6 +153,8 @@ class Reference(Book):
             for hold in self.holders((asked.token, asked.name)):
                 self.recall(hold)
             return DONE
+        if asked.kind == Kind.MOVE and self.level >= 5:
+            return (self.moving.apply(decode_move_step(asked.options.change)), 0, 0, None)
         if asked.kind != Kind.ALLOT or quota_share is None or quota_share.tenant <= 0:
             return INVALID
         self._allot(quota_share)
@@ -201,7 +190,8 @@ class Reference(Book):
             if self.level >= 5:
                 client.answers[asked.seq] = ASK_AGAIN
             return ASK_AGAIN
-        answer = operation(client, asked)
+        is_paused = asked.kind == Kind.ACQUIRE and self.moving.is_paused((client.tenant, asked.name))
+        answer = ASK_AGAIN if is_paused else operation(client, asked)
         client.answers[asked.seq] = answer
         self.diaries[client.tenant].writes += 1
         if answer[0] in LIMITS:
@@ -556,6 +546,7 @@ class Reference(Book):
 
     def _claim(self, client: Client, asked: Asked) -> Answer:
         tenant, options = client.tenant, asked.options
+        self.moving.note_claim(client, is_old=self.level >= 5 and asked.token < FOLLOWS_TABLE)
         if any([asked.lease, options.mode, options.session, options.request, options.steal, options.reentrant]):
             return INVALID
         wrong = self._wrong_request(client, asked)
@@ -794,62 +785,3 @@ class Reference(Book):
         key = (name, options.request)
         if self.level >= 5 and options.steal and options.request and (robs or key in self.robberies):
             self.robberies[key] = self.clock
-
-
-def operations_of(section: OperationBatch, caller: str = "") -> list[Asked]:
-    columns = zip(
-        section.kinds, section.seqs, section.names, section.leases, section.tokens, section.ttls, section.waits,
-        strict=True,
-    )  # fmt: skip
-    found = []
-    for at, row in enumerate(columns):
-        options = section.options.get(at, Options())
-        found.append(Asked(*row, options, options.change.decode() if caller == EACH_CALLER else caller))
-    return found
-
-
-def good_ttl(ttl: int) -> bool:
-    return TTL_MS_MIN <= ttl <= TTL_MS_MAX
-
-
-def good_texts(options: Options) -> bool:
-    return len(options.metadata) <= METADATA_BYTES_MAX and len(options.reason.encode()) <= REASON_BYTES_MAX
-
-
-def good_name(name: str) -> bool:
-    try:
-        check_name(name)
-    except InvalidName:
-        return False
-    return True
-
-
-def good_path(name: str) -> bool:
-    """Return whether the name has a hash tag that is not followed by an empty, ``.`` or ``..`` folder."""
-    tagged = re.fullmatch(r"[^{]*\{[^}]+\}(.*)", name)
-    return tagged is not None and not re.search(r"/\.{0,2}(/|$)", tagged[1])
-
-
-def is_plain(options: Options, ttl: int) -> bool:
-    """Return whether an acquire with these options can be delegated."""
-    plain = Options(
-        permits=options.permits, capacity=options.capacity, metadata=options.metadata, now=options.now,
-        reason=options.reason, cursor=options.cursor, limit=options.limit, change=options.change,
-    )  # fmt: skip
-    return options == plain and ttl <= DELEGATED_TTL_MS_MAX
-
-
-def good_options(options: Options, asked: Asked, level: int) -> bool:
-    if not 0 <= options.mode <= Mode.TREE_SHARED or not 0 <= options.lock_delay_ms <= LOCK_DELAY_MS_MAX:
-        return False
-    if options.mode >= Mode.TREE and (level < 4 or options.steal or options.reentrant or options.lock_delay_ms):
-        return False
-    if options.mode == Mode.PERMITS and not 1 <= options.permits <= options.capacity <= PERMITS_MAX:
-        return False
-    if len(options.request) not in (0, 16):
-        return False
-    if options.mode == Mode.CACHE:
-        takes = options.steal or options.reentrant or options.lock_delay_ms or options.request
-        if asked.lease or asked.ttl > CACHE_TTL_MS_MAX or takes:
-            return False
-    return True

@@ -7,7 +7,8 @@ from math import inf
 from holdfast.protocol.frames import DURATION_BUCKETS, Kind, Mode, OperationBatch, Reason, Status, Totals
 from holdfast.protocol.limits import CONTENTION_MS, ENDED_REASON_MS, LIST_PAGE_MAX
 from holdfast.protocol.names import slot_of
-from tests.shard.machine.reference import ASK_AGAIN, LIMITS, Answer, Asked, Reference, operations_of
+from tests.shard.machine.reference import ASK_AGAIN, LIMITS, Answer, Reference
+from tests.shard.machine.reference_requests import Asked, operations_of
 from tests.shard.machine.reference_rows import Client, Diary, Hold, Lease, Name
 
 NO_SUCH: Answer = (Status.INVALID, 0, 0, None)

@@ -125,4 +125,17 @@ class Stray:
     quota_share: QuotaShare | None = None
 
 
-Step = Do | Pass | Again | Elect | Rise | Allot | Delete | Join | Look | Swap | Export | Stray
+@dataclass(frozen=True, slots=True)
+class Move:
+    """A step of a move: ``pause``, ``export``, ``import`` or ``end``. An import brings back the oldest export."""
+
+    action: str
+    names: tuple[int, ...] = ()
+    """The names whose slots the step has, for each tenant."""
+    amount: int = 0
+    """The length of a pause. For an import, the number of tokens and milliseconds by which the other group is ahead."""
+    end_old_claims: bool = False
+    closes: bool = True
+
+
+Step = Do | Pass | Again | Elect | Rise | Allot | Delete | Join | Look | Swap | Export | Stray | Move

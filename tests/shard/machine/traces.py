@@ -26,6 +26,7 @@ from tests.shard.machine.steps import (
     Export,
     Join,
     Look,
+    Move,
     Pass,
     Rise,
     Step,
@@ -97,6 +98,38 @@ def coordinating_trace(rng: Random, length: int) -> list[Step]:
         # In long entries, operations encounter names that have become free but have not been granted yet.
         steps = [replace(step, closes=False) if isinstance(step, Do) else step for step in steps]
     return [*steps, Delete(1), *[Pass(600_000)] * 3] if leaning.deleted else steps
+
+
+def moving_trace(rng: Random, length: int) -> list[Step]:
+    """Return a trace with marks and claims, in which the slots of its names leave the group and return."""
+    steps = coordinating_trace(rng, length)
+    if rng.random() < 0.6:  # All claims follow the slot table.
+        claims = [at for at, step in enumerate(steps) if isinstance(step, Do) and step.kind == Kind.CLAIM]
+        for at in claims:
+            steps[at] = replace(steps[at], back=rng.choice([3, 5]))
+    names = tuple(sorted({step.name for step in steps if isinstance(step, Do) and step.kind == Kind.ACQUIRE}))
+    moved: list[Step] = []
+    due: list[Step] = []
+    for step in steps:
+        moved.append(step)
+        due = due or _one_move(rng, names)
+        while due and rng.random() < 0.5:
+            moved.append(due.pop(0))
+    return moved
+
+
+def _one_move(rng: Random, names: tuple[int, ...]) -> list[Step]:
+    overrides, closes = rng.random() < 0.6, rng.random() < 0.7
+    steps = [
+        Move("pause", names, rng.choice([0, 100, 250, 4000]), overrides, closes),
+        Pass(rng.choice([0, 100, 1000, 60_000])),
+        Move("export", names, end_old_claims=overrides),
+        Move("end", closes=closes),
+    ]
+    return [
+        *(step for step in steps if rng.random() < 0.8),
+        Move("import", amount=rng.choice([0, 7, 2000]), closes=closes),
+    ]
 
 
 def _filled(

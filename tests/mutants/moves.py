@@ -1,0 +1,145 @@
+"""Bugs in the lock machine's guards for moving slots."""
+
+from msgspec.structs import replace
+
+from holdfast.protocol import limits
+from holdfast.protocol.frames import Kind, Status, encode
+from holdfast_shard.machine import LockMachine
+from holdfast_shard.machine.backlog import Backlog
+from holdfast_shard.machine.claims import Claims
+from holdfast_shard.machine.dispatch import Dispatcher
+from holdfast_shard.machine.lock_table import LockTable
+from holdfast_shard.machine.move_records import MovedCounter, Pause
+from holdfast_shard.machine.moves import Moves
+from holdfast_shard.machine.responses import ASK_AGAIN
+from holdfast_shard.machine.rows import CACHE, DelegatedHold
+from holdfast_shard.machine.work import Work
+
+from .mutant import Mutant, Promise, Selection, patch
+
+_MOVES = Selection(("tests/shard/machine/test_moves.py",))
+_REAL = {name: getattr(Moves, name) for name in ("_counters", "_marks", "_pack", "_pause")}
+_READ_ONE = LockMachine._read_one
+
+
+def _nothing(*_):
+    return None
+
+
+def _pins_unless(is_overlooked):
+    return patch(Moves, "_pins", lambda self, lock: not self._lock_table.is_free(lock) and not is_overlooked(lock))
+
+
+def _within(step, owner, name, replacement):
+    """Return a patch that replaces ``owner.name`` only while the method ``step`` of ``Moves`` runs."""
+
+    def apply(monkeypatch):
+        real = getattr(Moves, step)
+
+        def method(self, *arguments):
+            with monkeypatch.context() as inner:
+                inner.setattr(owner, name, replacement)
+                return real(self, *arguments)
+
+        monkeypatch.setattr(Moves, step, method)
+
+    return apply
+
+
+def _pauses_for_ever(self, step):
+    status = _REAL["_pause"](self, step)
+    self._lock_table.moves.pause = replace(self._lock_table.moves.pause, until=1 << 60)
+    return status
+
+
+def _pauses_anew(self, step):
+    self._lock_table.moves.pause = Pause()
+    return _REAL["_pause"](self, step)
+
+
+def _forgets_the_export(self, step):
+    self._lock_table.moves.exported = b""
+    return _REAL["_pause"](self, step)
+
+
+def _counts_first_tokens(self):
+    """Export the first token of the last hold, instead of the end of its range."""
+    tenants = self._lock_table.tenants
+    firsts = {number: [ended[1] for ended in tenant.account.ended_holds()] for number, tenant in tenants.items()}
+    return [MovedCounter(number, max(tokens)) for number, tokens in sorted(firsts.items()) if tokens]
+
+
+def _marks_with_deadlines(self, slot):
+    clock = self._lock_table.clock
+    marks = _REAL["_marks"](self, slot)
+    return [(order, replace(row, remaining_ms=row.remaining_ms and row.remaining_ms + clock)) for order, row in marks]
+
+
+def _marks_unordered(self, slot):
+    return [(0, row) for _, row in _REAL["_marks"](self, slot)]
+
+
+def _limits_only_marks(self, move, quiet, stayed):
+    real = limits.MOVE_BYTES_MAX
+    limits.MOVE_BYTES_MAX += len(encode(self._counters()))
+    try:
+        return _REAL["_pack"](self, move, quiet, stayed)
+    finally:
+        limits.MOVE_BYTES_MAX = real
+
+
+def _refuses_history(self, tenant, client, batch, slot, at, budget):
+    if batch.kinds[at] == Kind.HISTORY and not self.owns(slot):
+        return (int(Status.MOVED), 0, 0, None)
+    return _READ_ONE(self, tenant, client, batch, slot, at, budget)
+
+
+def _mutant(name, breaks, apply):
+    return Mutant(name, breaks, apply, (_MOVES,))
+
+
+MUTANTS = (
+    _mutant(
+        "a hold does not pin its slot", Promise.ONE_HOLDER,
+        _pins_unless(lambda lock: lock.held and not isinstance(lock.held, DelegatedHold)),
+    ),
+    _mutant(
+        "a delegated hold does not pin its slot", Promise.ONE_HOLDER,
+        _pins_unless(lambda lock: isinstance(lock.held, DelegatedHold)),
+    ),
+    _mutant(
+        "a negative cache entry does not pin its slot", Promise.FRESH_READS,
+        _pins_unless(lambda lock: lock.held and lock.holders[0].mode == CACHE),
+    ),
+    _mutant("a lock delay does not pin its slot", Promise.FULL_TIME, _pins_unless(lambda lock: lock.held is None)),
+    _mutant(
+        "a deferred grant does not pin its slot", Promise.ONE_HOLDER, patch(Work, "slots_with_tasks", lambda _: set()),
+    ),
+    _mutant("a pause does not end by itself", Promise.FREE, patch(Moves, "_pause", _pauses_for_ever)),
+    _mutant("a copy extends a pause", Promise.FREE, patch(Moves, "_pause", _pauses_anew)),
+    _mutant("a pause recalls nothing", Promise.ANSWERED, _within("_pause", LockTable, "recall_unused", _nothing)),
+    _mutant("a late step of a move counts", Promise.ONE_HOLDER, patch(Moves, "_is_new", lambda *_: True)),
+    _mutant("MOVED is not remembered", Promise.REJECTED, patch(Dispatcher, "_refuse_foreign", lambda *_: ASK_AGAIN)),
+    _mutant("an export precedes serving claims", Promise.ONE_HOLDER, _within("_export", Backlog, "serve", _nothing)),
+    _mutant("an export is not kept until the next", Promise.KEPT, patch(Moves, "_pause", _forgets_the_export)),
+    _mutant("an export has no token counters", Promise.TOKENS_RISE, patch(Moves, "_counters", lambda _: [])),
+    _mutant(
+        "an export's counters omit delegated ranges", Promise.TOKENS_RISE,
+        patch(Moves, "_counters", _counts_first_tokens),
+    ),
+    _mutant("an export has no stamp", Promise.TOKENS_RISE, patch(Moves, "_stamp", lambda _: 0)),
+    _mutant("marks do not move", Promise.GATE, patch(Moves, "_marks", lambda *_: [])),
+    _mutant("marks move with the source's deadlines", Promise.WINDOW, patch(Moves, "_marks", _marks_with_deadlines)),
+    _mutant("offers lose their order in a move", Promise.IN_ORDER, patch(Moves, "_marks", _marks_unordered)),
+    _mutant("exported offers stay listed", Promise.ONE_HOLDER, _within("_give_up", LockTable, "_unlist", _nothing)),
+    _mutant("imported offers wake no claims", Promise.WORK, _within("_take", LockTable, "wake", _nothing)),
+    _mutant("request ids do not move", Promise.ONCE, patch(Moves, "_requests", lambda *_: [])),
+    _mutant("the floors of a restore do not move", Promise.GATE, patch(Moves, "_raise_floors", _nothing)),
+    _mutant("the marks' quota does not move", Promise.COUNTED, patch(Moves, "_shift_shares", _nothing)),
+    _mutant("a closed group exports", Promise.ONE_HOLDER, _within("_export", LockTable, "closed_ms", lambda _: 0)),
+    _mutant("claims of 0.4.0 do not stop exports", Promise.WORK, patch(LockTable, "note_old_claimer", _nothing)),
+    _mutant("claims of 0.4.0 outlive a forced move", Promise.WORK, patch(Backlog, "_end_old_claims", _nothing)),
+    _mutant("a group accepts claims for moved names", Promise.ONE_HOLDER, patch(Claims, "_owns", lambda *_: True)),
+    _mutant("an export limits only the size of its marks", Promise.ANSWERED, patch(Moves, "_pack", _limits_only_marks)),
+    _mutant("the history of a moved name is refused", Promise.KEPT, patch(LockMachine, "_read_one", _refuses_history)),
+)  # fmt: skip

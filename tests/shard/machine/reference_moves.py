@@ -1,0 +1,134 @@
+"""The steps of a move in the reference model (``docs/internals/locks.md``, Moving slots).
+
+The model plays both groups: it puts the state of exported slots aside, and takes it from there when they return. It
+therefore does not depend on the rows in the machine's export. It knows no limits on size.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, replace
+
+from holdfast.protocol.frames import GONE, MarkKind, Mode, Reason, Status
+from holdfast.protocol.names import slot_of
+from holdfast_shard.machine.move_records import EndOldClaims, ExportSlots, ImportSlots, MoveResult, PauseSlots
+from tests.shard.machine.reference_book import Book
+from tests.shard.machine.reference_rows import Allotted, Client, Mark, Name, Waiter
+
+
+@dataclass(slots=True)
+class Away:
+    """The state of one export. Its times are relative to the moment of the export."""
+
+    marks: list[Mark]
+    requests: list[dict[tuple[Name, bytes], int]]
+
+
+class Moving:
+    def __init__(self, book: Book, slots: tuple[int, ...]) -> None:
+        self._book = book
+        self.owned = set(slots)
+        self.last = MoveResult()
+        self.old_claimers: list[Client] = []
+        self.claims_to_end = 0
+        self._pause = (0, [], 0)
+        self._away: dict[tuple[int, ...], Away] = {}
+        self._doomed: list[Waiter] = []
+
+    def is_paused(self, name: Name) -> bool:
+        return slot_of(*name) in self._pause[1] and self._book.clock < self._pause[2]
+
+    def note_claim(self, client: Client, *, is_old: bool) -> None:
+        self.old_claimers = [each for each in self.old_claimers if each is not client] + [client] * is_old
+
+    def _has_old_claimers(self) -> bool:
+        return any(client in self._book.clients for client in self.old_claimers)
+
+    def apply(self, step: PauseSlots | ExportSlots | ImportSlots | EndOldClaims) -> Status:
+        match step:
+            case EndOldClaims() if step.move == self.claims_to_end:
+                self.claims_to_end, self._doomed = 0, [waiter for waiter in self._book.waiters if waiter.wants]
+            case PauseSlots() if step.move > max(self.last.move, self._pause[0]):
+                self._pause_slots(step)
+            case ExportSlots() if step.move > self.last.move:
+                self._export(step)
+            case ImportSlots() if step.move > self.last.move:
+                self._import(step)
+            case _:
+                return Status.STALE
+        return Status.OK
+
+    def finish_entry(self) -> None:
+        doomed, self._doomed = self._doomed, []
+        for waiter in sorted(doomed, key=lambda waiter: waiter.name[0]):
+            is_waiting = waiter in self._book.waiters and not self._book.is_void(waiter)
+            if is_waiting and waiter.lease.client in self.old_claimers:
+                self._book.end_ticket(waiter, Reason.CANCELLED)
+
+    def _taken(self, slot: int) -> list[Name]:
+        book = self._book
+        names = {item.name for item in (*book.holds, *(each for each in book.waiters if not each.wants))}
+        return sorted(name for name in names | book.closed.keys() if slot_of(*name) == slot)
+
+    def _pause_slots(self, step: PauseSlots) -> None:
+        may_move = step.end_old_claims or not self._has_old_claimers()
+        slots = [slot for slot in step.slots if may_move and slot in self.owned]
+        slots = [slot for slot in slots if not any(self._lasts(name, step.pause_ms) for name in self._taken(slot))]
+        for slot in slots:
+            for name in self._taken(slot):
+                self._book.recall_unused(name)
+        self._pause = (step.move, slots, self._book.clock + step.pause_ms)
+
+    def _lasts(self, name: Name, pause_ms: int) -> bool:
+        book = self._book
+        return book.closed.get(name, 0) - book.clock > pause_ms or any(
+            hold.mode != Mode.CACHE and hold.since + pause_ms < book.clock and not book.is_over(hold)
+            for hold in book.holders(name)[:1]
+            if not book.unsettled(name)
+        )
+
+    def _export(self, step: ExportSlots) -> None:
+        book = self._book
+        book.serve()
+        owned = [slot for slot in step.slots if slot in self.owned]
+        stayed = {slot: "pinned" for slot in owned if self._taken(slot)}
+        if self._has_old_claimers() and not step.end_old_claims:
+            stayed = dict.fromkeys(owned, "old_claims")
+        slots = tuple(slot for slot in owned if slot not in stayed)
+        self.owned.difference_update(slots)
+        marks = [mark for mark in book.marks if slot_of(*mark.name) in slots]
+        book.marks = [mark for mark in book.marks if mark not in marks]
+        marks = [replace(mark, until=mark.until - book.clock) for mark in marks if mark.name[0] not in book.gone]
+        marks.sort(key=lambda mark: (mark.name[0], book.free_since.get(mark.name, 0)))
+        self._away[slots] = Away(marks, [self._cut(times, slots) for times in (book.ended_requests, book.robberies)])
+        self.last, self._pause = MoveResult(step.move, slots, self._shift(marks, -1), stayed), (0, [], 0)
+        if slots and self._has_old_claimers():
+            self.claims_to_end = step.move
+
+    def _cut(self, times: dict[tuple[Name, bytes], int], slots: tuple[int, ...]) -> dict[tuple[Name, bytes], int]:
+        keys = [key for key in times if slot_of(*key[0]) in slots]
+        return {key: times.pop(key) - self._book.clock for key in keys}
+
+    def _shift(self, marks: list[Mark], by: int) -> dict[int, int]:
+        tenants = [mark.name[0] for mark in marks]
+        for share in map(self._book.quota_share, tenants):
+            if 0 < share.version < GONE:
+                share.held = max(share.held + by, 0)
+        return {tenant: tenants.count(tenant) for tenant in tenants}
+
+    def _import(self, step: ImportSlots) -> None:
+        book, away = self._book, self._away.pop(step.slots)
+        self.owned.update(step.slots)
+        if step.stamp > book.stamp:
+            book.stamp, book.stamped_ms = max(step.stamp, book.wall_ms() // 1000), book.clock
+        for row in step.rows:
+            book.allotted.setdefault(row.tenant, Allotted())
+            if row.tenant not in book.gone:
+                book.tokens.setdefault(row.tenant, []).append(getattr(row, "last_token", 0))
+        for mark in away.marks:
+            if mark.name[0] not in book.gone:
+                book.marks.append(replace(mark, until=book.clock + mark.until))
+                if mark.kind == MarkKind.OFFER:
+                    book.free_since[mark.name] = next(book.turns)
+        for times, moved in zip((book.ended_requests, book.robberies), away.requests, strict=True):
+            times.update({key: book.clock + when for key, when in moved.items() if key[0][0] not in book.gone})
+        self.last, self._pause = MoveResult(step.move, step.slots, self._shift(away.marks, 1)), (0, [], 0)
