@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+from collections import Counter
+from types import SimpleNamespace
 from typing import Any
+from unittest import mock
 
 from msgspec.structs import replace
 
@@ -11,6 +14,7 @@ from holdfast.protocol.levels import stamp_of
 from holdfast.protocol.messages import SlotTable
 from holdfast_shard.backup import filter as filtering
 from holdfast_shard.backup import restore
+from holdfast_shard.backup.file import Part
 from holdfast_shard.backup.restore import Restore
 from holdfast_shard.machine import dispatch
 from holdfast_shard.machine.marks import Marks
@@ -20,13 +24,13 @@ from .mutant import Apply, Mutant, Promise, Selection, patch
 
 _SIMULATED = Selection(("tests/simulation/test_restores.py",))
 _STATE = Selection(("tests/shard/backup/test_restore.py",))
-_guards, _marks_only, _split = Restore._guards, filtering._marks_only, restore._split
+_guards, _enlisted, _split = Restore._guards, filtering._enlisted, restore._split
 _first_stamp = Restore._first_stamp
 
 
 def _without(field: str) -> Apply:
-    def guards(self: Restore, survey: filtering.Survey) -> Restored:
-        return replace(_guards(self, survey), **{field: 0})
+    def guards(self: Restore, clock: int) -> Restored:
+        return replace(_guards(self, clock), **{field: 0})
 
     return patch(Restore, "_guards", guards)
 
@@ -36,7 +40,7 @@ def _open_for(kind: int) -> Apply:
 
 
 def _stamp_of_the_backup(self: Restore) -> int:
-    return max(survey.stamp for survey in self._surveys.values())
+    return max(survey.stamp for survey in self._contents.surveys.values())
 
 
 def _stamp_of_the_clock(self: Restore) -> int:
@@ -44,8 +48,8 @@ def _stamp_of_the_clock(self: Restore) -> int:
 
 
 def _ignores_the_clocks_of_the_nodes(self: Restore) -> int:
-    self._backup.parts = {group: replace(part, ahead_ms=0) for group, part in self._backup.parts.items()}
-    return _first_stamp(self)
+    with mock.patch.object(Part, "ahead_ms", 0):
+        return _first_stamp(self)
 
 
 def _floor_without_a_row(self: Marks, *_: object) -> Any:
@@ -53,11 +57,11 @@ def _floor_without_a_row(self: Marks, *_: object) -> Any:
 
 
 def _keeps_all_tenants(rows: Any, tenants: Any, last_orders: Any) -> Any:
-    return _marks_only(rows, range(1 << 30), last_orders)
+    return _enlisted(rows, range(1 << 30), last_orders)
 
 
-def _ignores_marks(tenant: Any, surveys: Any) -> Any:
-    return _split(tenant, dict.fromkeys(surveys, filtering.Survey(())))
+def _ignores_marks(tenant: Any, groups: Any, *others: Any) -> Any:
+    return _split(tenant, dict.fromkeys(groups, SimpleNamespace(marks=Counter())), *others)
 
 
 def _mutant(name: str, breaks: Promise, apply: Apply, catcher: Selection) -> Mutant:
@@ -102,7 +106,7 @@ MUTANTS = (
         patch(restore, "SlotTable", lambda version, groups: SlotTable(1, groups)),
         _STATE,
     ),
-    _mutant("unknown tenants keep marks", Promise.APART, patch(filtering, "_marks_only", _keeps_all_tenants), _STATE),
+    _mutant("unknown tenants keep marks", Promise.APART, patch(filtering, "_enlisted", _keeps_all_tenants), _STATE),
     _mutant("quota shares ignore the marks", Promise.COUNTED, patch(restore, "_split", _ignores_marks), _STATE),
     _mutant("a new disk starts from the genesis", Promise.ALIKE, patch(restore, "FIRST_INDEX", 1), _SIMULATED),
 )

@@ -104,7 +104,7 @@ def _from_cluster(file: Path, *, yes: bool) -> Summary:
             except Forbidden as error:
                 raise Stop(Exit.DENIED, f"{error}. Set HOLDFAST_OPERATOR_KEY to a key with the role admin") from None
             with BackupWriter(file, started.cluster) as writer:
-                download(router, started, writer, note)
+                download(router, writer, note)
                 summary = _finish(writer, file, yes=yes)
             try:
                 router.call(EndBackup(summary.bytes), Done)

@@ -1,7 +1,7 @@
 """The requests with which ``holdfast backup`` fetches snapshots, and their results.
 
-The command sends them to a router in ADMIN messages, with the operator's key. The router passes :class:`OpenSnapshot`
-and :class:`ReadSnapshot` on to a node in BACKUP messages.
+The command sends them to a router in ADMIN messages, with the operator's key. The router passes each ``NodeRequest``
+on to a node in BACKUP messages.
 """
 
 from __future__ import annotations
@@ -18,11 +18,20 @@ from .messages import Refusal
 PIECE_BYTES: Final = 48 << 10
 """The largest piece of a snapshot. It is below the 64 KiB of unsent data at which a node drops a router's events."""
 
+AUDIT_ACTION: Final = "cluster.backup"
+"""The action of a backup's two audit records. Only the second one has an outcome."""
+HOLD_S: Final = 10.0
+"""The time for which one :class:`HoldMoves` lasts, so that a backup that is killed does not stop moves for ever."""
+
 _Whole = Annotated[int, Meta(ge=0, le=TOKEN_MAX)]
 
 
 class StartBackup(Struct, frozen=True, tag="backup.start", forbid_unknown_fields=True):
     """Record the start of a backup in the audit log. Returns :class:`BackupStarted`."""
+
+
+class HoldMoves(Struct, frozen=True, tag="backup.hold", forbid_unknown_fields=True):
+    """Keep the controller from starting to move slots for the next ``HOLD_S``. Returns :class:`MovesHeld`."""
 
 
 class OpenSnapshot(Struct, frozen=True, tag="backup.open", forbid_unknown_fields=True):
@@ -45,13 +54,19 @@ class EndBackup(Struct, frozen=True, tag="backup.end", forbid_unknown_fields=Tru
     size: _Whole
 
 
-BackupRequest = StartBackup | OpenSnapshot | ReadSnapshot | EndBackup
+BackupRequest = StartBackup | HoldMoves | OpenSnapshot | ReadSnapshot | EndBackup
+NodeRequest = HoldMoves | OpenSnapshot | ReadSnapshot
 
 
 class BackupStarted(Struct, frozen=True):
     cluster: str
+
+
+class MovesHeld(Struct, frozen=True):
     groups: list[int]
     """All groups, including the meta group."""
+    is_moving: bool
+    """Whether a move is still open."""
 
 
 class OpenedSnapshot(Struct, frozen=True):
@@ -69,17 +84,18 @@ class SnapshotPiece(Struct, frozen=True):
     data: bytes
 
 
-BackupResult = BackupStarted | OpenedSnapshot | SnapshotPiece
+BackupResult = BackupStarted | MovesHeld | OpenedSnapshot | SnapshotPiece
 
 
 class NodeResponse(Struct, frozen=True, omit_defaults=True):
-    """A node's response to a BACKUP message. It has either a handle and a time, a piece, or a refusal."""
+    """A node's response to a BACKUP message. It has a handle and a time, or one of the other fields."""
 
     handle: int = 0
     nodes_ms: int = 0
     piece: SnapshotPiece | None = None
+    held: MovesHeld | None = None
     refusal: Refusal | None = None
 
 
-decode_node_request: Callable[[bytes], OpenSnapshot | ReadSnapshot] = decoder(OpenSnapshot | ReadSnapshot)  # type: ignore[arg-type]  # msgspec accepts unions
+decode_node_request: Callable[[bytes], NodeRequest] = decoder(NodeRequest)  # type: ignore[arg-type]  # msgspec accepts unions
 decode_node_response = decoder(NodeResponse)

@@ -5,7 +5,15 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from holdfast.protocol.administration import Done
-from holdfast.protocol.backup import BackupRequest, BackupResult, OpenSnapshot, ReadSnapshot, StartBackup
+from holdfast.protocol.backup import (
+    AUDIT_ACTION,
+    BackupRequest,
+    BackupResult,
+    HoldMoves,
+    OpenSnapshot,
+    ReadSnapshot,
+    StartBackup,
+)
 from holdfast.protocol.changes import Note
 from holdfast.protocol.errors import Forbidden
 from holdfast.protocol.permissions import check_permission
@@ -31,10 +39,12 @@ class BackupAdmin:
             raise Forbidden("only the operator may take a backup")
         check_permission(principal, KeyRole.ADMIN, "")
         self._directory.check_fresh()
+        if isinstance(request, HoldMoves):
+            return await self._snapshots().hold(request)
         if isinstance(request, OpenSnapshot):
             return await self._snapshots().open(request)
         if isinstance(request, ReadSnapshot):
             return await self._snapshots().read(request)
         outcome = "" if isinstance(request, StartBackup) else f"{request.size} bytes"
-        await self._metadata.note(principal, address, Note(OPERATOR, "cluster.backup", "cluster", {}, outcome=outcome))
+        await self._metadata.note(principal, address, Note(OPERATOR, AUDIT_ACTION, "cluster", {}, outcome=outcome))
         return self._snapshots().start() if isinstance(request, StartBackup) else Done("cluster")

@@ -7,6 +7,9 @@ from typing import Final
 
 from holdfast.protocol.backup import (
     BackupStarted,
+    HoldMoves,
+    MovesHeld,
+    NodeRequest,
     NodeResponse,
     OpenedSnapshot,
     OpenSnapshot,
@@ -19,7 +22,7 @@ from holdfast.protocol.frames import encode
 from holdfast.protocol.levels import HARDENED
 from holdfast.protocol.messages import Msg
 
-from ..dispatch.groups import Groups
+from ..dispatch.groups import META_GROUP, Groups
 from ..dispatch.nodes import NodeConnections
 
 RESPONSE_S: Final = 5.0
@@ -35,12 +38,15 @@ class Snapshots:
         self._groups = groups
 
     def start(self) -> BackupStarted:
-        return BackupStarted(self._node_connections.cluster, sorted(self._groups.leaders))
+        return BackupStarted(self._node_connections.cluster)
+
+    async def hold(self, request: HoldMoves) -> MovesHeld:
+        held = (await self._request(self._leader_of(META_GROUP), request)).held
+        assert held is not None, "a node responds to a hold with its result or a refusal"
+        return held
 
     async def open(self, request: OpenSnapshot) -> OpenedSnapshot:
-        node, taken_ms = self._groups.leaders.get(request.group), int(time.time() * 1000)
-        if not node:
-            raise Unavailable(f"group {request.group} has no leader")
+        node, taken_ms = self._leader_of(request.group), int(time.time() * 1000)
         response = await self._request(node, request)
         return OpenedSnapshot(node, response.handle, taken_ms, response.nodes_ms)
 
@@ -49,7 +55,13 @@ class Snapshots:
         assert piece is not None, "a node responds to a read with a piece or a refusal"
         return piece
 
-    async def _request(self, node: int, request: OpenSnapshot | ReadSnapshot) -> NodeResponse:
+    def _leader_of(self, group: int) -> int:
+        node = self._groups.leaders.get(group)
+        if not node:
+            raise Unavailable(f"group {group} has no leader")
+        return node
+
+    async def _request(self, node: int, request: NodeRequest) -> NodeResponse:
         if node in self._node_connections.live and self._node_connections.levels[node] < HARDENED:
             raise Conflict(
                 f"node {node} runs a release without backups: install this release on every node, or stop the nodes "

@@ -10,23 +10,27 @@ import contextlib
 import fcntl
 import os
 import time
+from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import NamedTuple, Self
 
+from msgspec.structs import replace
+
 from holdfast.servers.formation import FormationError
 
-from ..formation import Formation, load_directory
-from ..machine import META_GROUP, LockMachine, Machine, MetaMachine, NewerRelease
+from ..formation import Formation, load_directory, unpack_slots
+from ..machine import META_GROUP, Genesis, LockMachine, Machine, MetaMachine, NewerRelease
 from ..machine.text_rules import PythonUnknown
 from ..raft import LogDamaged
 from ..raft.disk import LOCK_FILE, AppendFile, DiskError, RealDisk
 from ..raft.journal import Journal, JournalDamaged
 from ..raft.log import REGULAR, Log
 from ..raft.segments import segment_number
-from ..raft.snapshots import Snapshot, SnapshotDamaged, SnapshotStore
+from ..raft.snapshots import Snapshot, SnapshotDamaged, SnapshotStore, groups_with_snapshots
+from .contents import Contents
+from .decoding import read_globals, read_meta
 from .file import Backup, BackupUnusable, BackupWriter, Part
-from .summary import read_head, read_meta
 
 
 class GroupsMissing(Exception):
@@ -97,8 +101,8 @@ class _Directory:
         """Yield the group, log and snapshot of each replica that has state. Report and skip damaged replicas."""
         with self.reading():
             journal, recovered = Journal.open(self._disk)
-            # Replicas move between nodes, so any group may be here.
-            for group in (record.group for record in self.formation.groups):
+            # The formation does not list the replicas that have moved here, nor the groups that were added.
+            for group in sorted(recovered.keys() | groups_with_snapshots(self._disk)):
                 stored = recovered.pop(group, None)
                 try:
                     snapshot = SnapshotStore(self._disk, group).latest(stored.tombstone if stored else None)
@@ -162,6 +166,8 @@ class Survivors:
     def write(self, writer: BackupWriter) -> None:
         """Add the most recent state of each group to a backup, and omit the lock groups of which nothing remains.
 
+        Slots that are then in no group come from the earlier backup, whichever of its groups had them.
+
         Raises :class:`GroupsMissing` if nothing remains of the meta group, and :class:`BackupUnusable`.
         """
         sources = self._choose()
@@ -176,7 +182,23 @@ class Survivors:
         for group, source in sorted(sources.items()):
             if isinstance(source, Backup):
                 self._report(f"group {group}: copying it from {source.path}")
-                writer.add(source.parts[group], source.chunks(group))
+                writer.add(source.parts[group], source.chunks(source.parts[group]))
+        if self._fill is not None:
+            self._add_missing_slots(self._fill, writer)
+
+    def _add_missing_slots(self, fill: Backup, writer: BackupWriter) -> None:
+        """Add the earlier snapshots of the groups that have since given a slot to a group that is lost."""
+        with Backup(writer.seal()) as written:
+            missing = _contents_of(written).missing
+        if not missing:
+            return
+        earlier, wanted = _contents_of(fill), defaultdict(list)
+        for slot in missing:
+            for part in earlier.parts_with(slot):
+                wanted[part].append(slot)
+        for part, slots in wanted.items():
+            self._report(f"group {part.group}: copying {len(slots)} slots that it had earlier from {fill.path}")
+            writer.add(replace(part, slots=tuple(slots)), fill.chunks(part))
 
     def _choose(self) -> dict[int, _Directory | Backup]:
         """Return the source with the most recent state of each group."""
@@ -215,6 +237,8 @@ class Survivors:
         machine: Machine
         if group == META_GROUP:
             machine = MetaMachine(formation.meta(), formation.first_level, self._python)
+        elif snapshot is not None:
+            machine = LockMachine(Genesis(formation.cluster, group, ()))
         else:
             machine = LockMachine(formation.genesis(group))
         if snapshot is not None:
@@ -224,9 +248,13 @@ class Survivors:
         return machine
 
 
+def _contents_of(backup: Backup) -> Contents:
+    return Contents(backup, unpack_slots(read_meta(backup).record.table.groups))
+
+
 def _position_in(backup: Backup, group: int) -> _Position:
     if group == META_GROUP:
         meta = read_meta(backup)
         return _Position(meta.term, meta.applied_index)
-    head = read_head(backup, group)
+    head = read_globals(backup, backup.parts[group]).head
     return _Position(head.term, head.index)

@@ -4,11 +4,15 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
 from typing import Final, Protocol, TypeVar
 
 from holdfast.protocol.backup import (
+    HOLD_S,
     BackupRequest,
-    BackupStarted,
+    HoldMoves,
+    MovesHeld,
     OpenedSnapshot,
     OpenSnapshot,
     ReadSnapshot,
@@ -18,7 +22,8 @@ from holdfast.protocol.errors import NotLeader, OutcomeUnknown, Overloaded, Unav
 
 from ..machine import META_GROUP
 from ..raft.snapshots import SnapshotDamaged, read_chunks
-from .file import BackupWriter, Part
+from .decoding import read_globals
+from .file import Backup, BackupWriter, Part
 
 RETRY_FOR_S: Final = 30.0
 """The time after a group's first failure during which it is tried again. It allows for an election or a restart."""
@@ -27,6 +32,11 @@ SNAPSHOT_S: Final = 1800.0
 """The time limit for a leader to write its snapshot."""
 POLL_MIN_S: Final = 0.005
 POLL_MAX_S: Final = 0.25
+MOVE_S: Final = 10.0
+"""The time after which an open move counts as a failure. It is well above the longest pause."""
+RENEW_S: Final = HOLD_S / 5
+ATTEMPTS: Final = 3
+_TRANSIENT: Final = (NotLeader, Unavailable, OutcomeUnknown, Overloaded)
 
 T = TypeVar("T")
 
@@ -67,39 +77,84 @@ class _RemoteFile:
         return self._router.call(ReadSnapshot(self._opened.node, self._opened.handle, offset), SnapshotPiece)
 
 
-def download(router: Router, started: BackupStarted, writer: BackupWriter, report: Callable[[str], None]) -> None:
+class _HoldingRouter:
+    """A router that renews the hold on moves before a request, whenever that is due."""
+
+    def __init__(self, router: Router) -> None:
+        self._router = router
+        self._renew_at = time.monotonic() + RENEW_S
+
+    def call(self, request: BackupRequest, kind: type[T]) -> T:
+        if time.monotonic() >= self._renew_at:
+            # If the hold lapses, the check of the slots notices any move that matters.
+            with suppress(*_TRANSIENT):
+                self._router.call(HoldMoves(), MovesHeld)
+            self._renew_at = time.monotonic() + RENEW_S
+        return self._router.call(request, kind)
+
+
+def download(router: Router, writer: BackupWriter, report: Callable[[str], None]) -> None:
     """Add a new snapshot of every group to a backup. ``report`` receives progress messages.
 
     The meta group comes last, so that it knows every tenant that has rows in a lock group. Raises ``Unavailable`` if a
     group keeps failing, and other errors of the router at once.
     """
-    groups = sorted(started.groups, key=lambda group: (group == META_GROUP, group))
-    for count, group in enumerate(groups, start=1):
-        report(f"group {group}: taking a snapshot ({count} of {len(groups)})")
-        _add_group(router, group, writer, report)
+    for _ in range(ATTEMPTS):
+        groups = _retrying(META_GROUP, partial(_hold_moves, router), report)
+        groups.sort(key=lambda group: (group == META_GROUP, group))
+        holding = _HoldingRouter(router)
+        for count, group in enumerate(groups, start=1):
+            report(f"group {group}: taking a snapshot ({count} of {len(groups)})")
+            _retrying(group, partial(_add_group, holding, group, writer), report)
+        if has_each_slot_once(writer):
+            return
+        # The hold is only in the controller's memory, so a new controller does not know it at first.
+        report("slots have moved between the snapshots; starting again")
+        writer.start_over()
+    raise Unavailable(
+        f"slots have moved during each of {ATTEMPTS} attempts at a backup: run 'holdfast cluster wait' and try again"
+    )
 
 
-def _add_group(router: Router, group: int, writer: BackupWriter, report: Callable[[str], None]) -> None:
+def _hold_moves(router: Router) -> list[int]:
+    """Stop further moves, wait for the open one, and return all groups."""
+    deadline, pause_s = time.monotonic() + MOVE_S, POLL_MIN_S
+    while (held := router.call(HoldMoves(), MovesHeld)).is_moving:
+        if time.monotonic() >= deadline:
+            raise Unavailable("a move of slots does not finish ('holdfast cluster show' says why)")
+        time.sleep(pause_s)
+        pause_s = min(2 * pause_s, POLL_MAX_S)
+    return held.groups
+
+
+def has_each_slot_once(writer: BackupWriter) -> bool:
+    with Backup(writer.seal()) as backup:
+        owned = [read_globals(backup, part).head.owned for part in backup.parts.values() if part.group != META_GROUP]
+    return all(sum(owners) == 1 for owners in zip(*owned, strict=True))
+
+
+def _add_group(router: Router, group: int, writer: BackupWriter) -> None:
+    asked_ms = int(time.time() * 1000)
+    opened = router.call(OpenSnapshot(group), OpenedSnapshot)
+    # The router may share the nodes' wrong time. With the earliest clock, a restore can only overestimate the age of
+    # the backup, which is safe.
+    taken_ms = min(asked_ms, opened.taken_ms)
+    part = Part(group, taken_ms, max(opened.nodes_ms - taken_ms, 0))
+    writer.add(part, read_chunks(_RemoteFile(router, opened), f"the snapshot of node {opened.node}"))
+
+
+def _retrying(group: int, attempt: Callable[[], T], report: Callable[[str], None]) -> T:
     deadline: float | None = None
     while True:
         try:
-            asked_ms = int(time.time() * 1000)
-            opened = router.call(OpenSnapshot(group), OpenedSnapshot)
-            # The router may share the nodes' wrong time. With the earliest clock, a restore can only overestimate the
-            # age of the backup, which is safe.
-            taken_ms = min(asked_ms, opened.taken_ms)
-            part = Part(group, taken_ms, max(opened.nodes_ms - taken_ms, 0))
-            file = _RemoteFile(router, opened)
-            writer.add(part, read_chunks(file, f"the snapshot of node {opened.node}"))
-        except (NotLeader, Unavailable, OutcomeUnknown, Overloaded, SnapshotDamaged) as error:
+            return attempt()
+        except (*_TRANSIENT, SnapshotDamaged) as error:
             if deadline is None:
                 report(f"group {group}: {error}; trying again for {RETRY_FOR_S:g} s")
                 deadline = time.monotonic() + RETRY_FOR_S
             elif time.monotonic() >= deadline:
                 raise Unavailable(
-                    f"cannot back up group {group}: {error}. See 'holdfast status'. If the group has lost its "
+                    f"cannot back up group {group}: {error}. See 'holdfast status'. If a group has lost its "
                     "majority, stop the nodes and use 'holdfast backup --data'"
                 ) from None
             time.sleep(RETRY_S)
-        else:
-            return

@@ -19,6 +19,7 @@ from typing import Annotated, Final, Self, TypeVar
 import msgspec
 
 from holdfast.protocol.frames import UNREADABLE
+from holdfast.protocol.limits import SLOTS
 
 from ..machine import META_GROUP
 from ..raft.append_file import sync_whole
@@ -54,6 +55,8 @@ class Part(msgspec.Struct, frozen=True):
     """The Unix time in milliseconds at which the group had this state."""
     ahead_ms: Annotated[int, msgspec.Meta(ge=0, lt=_YEAR_10000_MS)] = 0
     """How far the nodes' clocks, from which fencing tokens are derived, were ahead of the clock of ``taken_ms``."""
+    slots: tuple[Annotated[int, msgspec.Meta(ge=0, lt=SLOTS)], ...] = ()
+    """If not empty, the part is a *supplement*: an earlier snapshot that provides only the marks of these slots."""
 
 
 def _with_crc(fields: bytes) -> bytes:
@@ -72,7 +75,8 @@ class Backup:
         self.cluster = ""
         self.parts: dict[int, Part] = {}
         """The parts by group. The meta group is always present, but a lock group that was lost may be absent."""
-        self._offsets: dict[int, int] = {}
+        self.supplements: list[Part] = []
+        self._offsets: dict[Part, int] = {}
         try:
             # Without O_NONBLOCK, opening a named pipe would wait for a writer.
             self._fd = os.open(path, os.O_RDONLY | os.O_NONBLOCK)
@@ -99,12 +103,21 @@ class Backup:
             os.close(self._fd)
             self._fd = -1
 
-    def chunks(self, group: int) -> Iterator[bytes]:
-        """Yield the chunks of a group's snapshot, exactly as its state machine exported them."""
-        for kind, _, payload, _ in self._records(self._offsets[group]):
+    def chunks(self, part: Part) -> Iterator[bytes]:
+        """Yield the chunks of a snapshot, exactly as its state machine exported them."""
+        return (chunk for _, chunk in self.located_chunks(part))
+
+    def located_chunks(self, part: Part) -> Iterator[tuple[int, bytes]]:
+        """Yield each chunk of a snapshot, preceded by the offset at which :meth:`chunk_at` finds it again."""
+        offset = self._offsets[part]
+        for kind, _, payload, end in self._records(offset):
             if kind != _CHUNK:
                 return
-            yield payload
+            yield offset, payload
+            offset = end
+
+    def chunk_at(self, offset: int) -> bytes:
+        return next(self._records(offset))[2]
 
     def _verify(self) -> None:
         start = self._file_header()
@@ -121,14 +134,20 @@ class Backup:
             if kind == _CLUSTER and not self.cluster:
                 self.cluster = self._decoded(payload, _Cluster).cluster
             elif kind == _PART and self.cluster:
-                part = self._decoded(payload, Part)
-                if part.group in self.parts:
-                    raise self._damaged(f"it contains group {part.group} twice")
-                self.parts[part.group], self._offsets[part.group] = part, end
-            elif kind != _CHUNK or not self.parts:
+                self._add(self._decoded(payload, Part), end)
+            elif kind != _CHUNK or not self._offsets:
                 raise self._damaged(f"the record that ends at byte {end} is out of place")
         if META_GROUP not in self.parts:
             raise self._damaged("it does not contain the meta group")
+
+    def _add(self, part: Part, offset: int) -> None:
+        if part in self._offsets or (part.group in self.parts and not part.slots):
+            raise self._damaged(f"it contains group {part.group} twice")
+        self._offsets[part] = offset
+        if part.slots:
+            self.supplements.append(part)
+        else:
+            self.parts[part.group] = part
 
     def _file_header(self) -> bytes:
         if not MAGIC.startswith(self._read(0, min(self.size, len(MAGIC)))):
@@ -207,15 +226,12 @@ class BackupWriter:
 
     def __init__(self, path: Path, cluster: str) -> None:
         self._path = path
-        self._digest = hashlib.sha256()
-        self._size = 0
-        self._is_sealed = False
+        self._cluster = cluster
         with self._writing():
             self._fd, name = tempfile.mkstemp(TEMPORARY_SUFFIX, f"{path.name}.", path.parent)
         self._temporary = Path(name)
         try:
-            self._write(_with_crc(_FILE_HEADER.pack(MAGIC, VERSION)))
-            self._record(_CLUSTER, msgspec.json.encode(_Cluster(cluster)))
+            self.start_over()
         except BaseException:
             self.__exit__()
             raise
@@ -227,8 +243,17 @@ class BackupWriter:
         os.close(self._fd)
         self._temporary.unlink(missing_ok=True)
 
+    def start_over(self) -> None:
+        """Discard all snapshots that have been added."""
+        self._digest = hashlib.sha256()
+        self._size = 0
+        self._is_sealed = False
+        self._write(_with_crc(_FILE_HEADER.pack(MAGIC, VERSION)))
+        self._record(_CLUSTER, msgspec.json.encode(_Cluster(self._cluster)))
+
     def add(self, part: Part, chunks: Iterable[bytes]) -> None:
         """Append the snapshot of a group. If ``chunks`` raises an error, the group can be added again."""
+        self._is_sealed = False
         size, digest = self._size, self._digest.copy()
         try:
             self._record(_PART, msgspec.json.encode(part))
@@ -239,13 +264,17 @@ class BackupWriter:
             raise
 
     def seal(self) -> Path:
-        """Complete and sync the file. Return its temporary path, at which it can be checked before :meth:`finish`."""
+        """Complete and sync the file. Return its temporary path, at which it can be checked before :meth:`finish`.
+
+        Further snapshots can still be added.
+        """
         if not self._is_sealed:
+            size, digest = self._size, self._digest.copy()
             self._record(_END, self._digest.digest())
             with self._writing():
                 os.ftruncate(self._fd, self._size)
                 sync_whole(self._fd)
-            self._is_sealed = True
+            self._size, self._digest, self._is_sealed = size, digest, True
         return self._temporary
 
     def finish(self) -> None:

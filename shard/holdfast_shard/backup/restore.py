@@ -6,7 +6,7 @@
 from __future__ import annotations
 
 import shutil
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Container, Iterator, Mapping, Sequence
 from contextlib import ExitStack, closing, suppress
 from hashlib import blake2b
 from pathlib import Path
@@ -28,9 +28,10 @@ from ..machine.records import Restored
 from ..machine.snapshot import VERSION, Head
 from ..raft.disk import Disk, DiskError
 from ..raft.snapshots import SnapshotStore
+from .contents import Contents
+from .decoding import read_meta
 from .file import Backup
-from .filter import Survey, filtered
-from .summary import read_meta
+from .filter import RestoredGroup
 
 CLOCK_ALLOWANCE_S: Final = 60
 """How far the clocks of the old cluster and its clients may be ahead of the clock of the machine that restores, beyond
@@ -73,20 +74,20 @@ class Restore:
             restored_from=backup.cluster,
         )
         self._owners = unpack_slots(record.table.groups)
-        self._surveys = {group: Survey(self._old_chunks(group)) for group in groups}
+        # The table decides which group has a slot. The snapshots may be from before or after a move.
+        self._contents = Contents(backup, self._owners)
+        self._groups = {group: RestoredGroup(self._contents, group) for group in groups}
         self._stamp = self._first_stamp()
         self._windows_used_ms = 0 if rerun_windows else (now_ms // 1000 + CLOCK_ALLOWANCE_S) * 1000
         """The Unix time before which all windows count as used, or 0."""
-        shares = [row for each in record.tenants if each.number != OPERATOR for row in _split(each, self._surveys)]
-        self._reform_meta(shares)
+        drained = {group for group in groups if group > self._meta.layout.lock_groups}.difference(self._owners)
+        tenants = [each for each in record.tenants if each.number != OPERATOR]
+        self._reform_meta([row for each in tenants for row in _split(each, self._groups, drained)])
 
     @property
     def token_floor(self) -> int:
         """A fencing token above those of the old cluster and below those of the new one."""
         return self._stamp << TOKENS_PER_SECOND_BITS
-
-    def _old_chunks(self, group: int) -> Iterator[bytes]:
-        return self._backup.chunks(group) if group in self._backup.parts else iter(())
 
     def _first_stamp(self) -> int:
         """Return a timestamp above those of all tokens and client numbers that the old cluster has issued."""
@@ -95,9 +96,9 @@ class Restore:
             raise FormationError(f"the clock of this machine is wrong (Unix time {self._now_ms // 1000}): correct it")
         # The old counters and the old nodes' clocks, to which every new leader raised them, may be ahead of the time.
         # Both have since advanced by at most one timestamp per second.
-        for group, part in self._backup.parts.items():
+        stamps = {part: survey.stamp for part, survey in self._contents.surveys.items()}
+        for part, counters in {self._backup.parts[META_GROUP]: self._meta.stamp, **stamps}.items():
             age_s = max(self._now_ms - part.taken_ms, 0) // 1000
-            counters = self._meta.stamp if group == META_GROUP else self._surveys[group].stamp
             stamp = max(stamp, counters + age_s, stamp_of((part.taken_ms + part.ahead_ms) / 1000) + age_s)
         if stamp + CLOCK_ALLOWANCE_S > STAMP_MAX:
             raise FormationError("new fencing tokens would exceed 2^53: check the clock of this machine")
@@ -108,8 +109,8 @@ class Restore:
         meta.apply(meta.applied_index + 1, meta.term, build_entry(meta.term, 0, [], Control(NEWEST, self._stamp)))
         # Running SDKs ignore a slot table whose version is not higher than the one that they have.
         table = SlotTable(max(self._now_ms, meta.record.table.version + 1), formation.slots)
-        meta.reform(replace(formation.meta(), version=meta.version + 1, table=table), shares)
         taken_ms = min(part.taken_ms for part in backup.parts.values())
+        meta.reform(replace(formation.meta(), version=meta.version + 1, table=table), shares, taken_ms)
         after: dict[str, str | int] = {"from": backup.cluster, "taken_ms": taken_ms, "closed_ms": self._closed_ms}
         meta.tenancy.audit.append(
             AuditRecord(0, self._now_ms, -1, "", "", "", "", "cluster.restore", OPERATOR, "cluster", {}, after)
@@ -124,18 +125,19 @@ class Restore:
         """Return the chunks of the first snapshot of a group."""
         if group == META_GROUP:
             return self._meta.export()
-        survey, clock = self._surveys[group], self._surveys[group].clock
+        clock = self._groups[group].clock
         head = Head(
             VERSION, FIRST_INDEX, FIRST_TERM, clock, clock, self._digest(group), FIRST_INDEX,
             bytes(owner == group for owner in self._owners), level=NEWEST, stamp=self._stamp, lifted_ms=clock,
-            restored=self._guards(survey),
+            restored=self._guards(clock),
         )  # fmt: skip
-        return filtered(self._old_chunks(group), survey, head, self._shares_of(group))
+        return self._groups[group].chunks(head, self._shares_of(group))
 
-    def _guards(self, survey: Survey) -> Restored:
+    def _guards(self, clock: int) -> Restored:
         # If the old cluster was itself restored, the windows that it counted as used remain so.
-        window_floor = max(self._windows_used_ms - 1, survey.restored.window_floor)
-        return Restored(survey.clock + self._closed_ms, self.token_floor, window_floor)
+        earlier = [survey.head.restored.window_floor for survey in self._contents.surveys.values()]
+        window_floor = max(0, self._windows_used_ms - 1, *earlier)
+        return Restored(clock + self._closed_ms, self.token_floor, window_floor)
 
     def _shares_of(self, group: int) -> dict[int, QuotaShare]:
         tenants = sorted(self._meta.tenancy.tenants.keys() - {OPERATOR})
@@ -203,16 +205,18 @@ def _directory(out: Path, node: int) -> Path:
     return out / f"node-{node}"
 
 
-def _split(tenant: Tenant, surveys: Mapping[int, Survey]) -> Iterator[ShareRow]:
+def _split(tenant: Tenant, groups: Mapping[int, RestoredGroup], drained: Container[int]) -> Iterator[ShareRow]:
     """Yield a tenant's first quota shares. Each covers its group's marks, and the rest of the quota is split evenly.
 
-    If the marks exceed the quota, no group gets a share until they fit, as after the quota has been lowered.
+    If the marks exceed the quota, no group gets a share until they fit, as after the quota has been lowered. A
+    drained group gets only sessions.
     """
-    quotas, count = tenant.quotas, len(surveys)
-    spare = quotas.held - sum(survey.marks[tenant.number] for survey in surveys.values())
-    evenly = (even_split(total, count) for total in (max(spare, 0), quotas.waiters, quotas.sessions))
-    for (group, survey), held, waiters, sessions in zip(surveys.items(), *evenly, strict=True):
-        marks = survey.marks[tenant.number]
+    quotas, users = tenant.quotas, [group for group in groups if group not in drained]
+    spare = quotas.held - sum(each.marks[tenant.number] for each in groups.values())
+    evenly = (even_split(total, len(users)) for total in (max(spare, 0), quotas.waiters))
+    for_locks = dict(zip(users, zip(*evenly, strict=True), strict=True))
+    for (group, restored), sessions in zip(groups.items(), even_split(quotas.sessions, len(groups)), strict=True):
+        marks, (held, waiters) = restored.marks[tenant.number], for_locks.get(group, (0, 0))
         reserved = (marks + held, waiters, sessions)
         target = reserved if spare >= 0 else (0, waiters, sessions)
         yield ShareRow(tenant.number, group, GENESIS_VERSION, GENESIS_VERSION, target, reserved, (marks, 0, 0), NOTHING)

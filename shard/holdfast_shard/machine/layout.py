@@ -87,10 +87,11 @@ class Arrangement(msgspec.Struct, array_like=True, frozen=True):
 
 
 decode_arrangement: Final = decoder(Arrangement)
+_decode_time: Final = decoder(int)
 
 
 class LayoutState:
-    """The layout, the join tokens and the open move.
+    """The layout, the join tokens, the open move and the time of the last backup.
 
     A method that changes the layout gives it the ``version`` that it receives.
     """
@@ -99,6 +100,16 @@ class LayoutState:
         self.current = genesis_layout(record.nodes, record.groups)
         self.tokens = JoinTokens()
         self.moves = MoveLog()
+        self.backed_up_ms = 0
+
+    def reformed(self, record: MetaRecord) -> LayoutState:
+        """Return the state of a restored cluster. It keeps only what the operator has set for moving slots."""
+        state, old = LayoutState(record), self.current
+        kept = replace(
+            state.current, wanted_groups=old.wanted_groups, pause_ms=old.pause_ms, end_old_claims=old.end_old_claims
+        )
+        state._adopt(kept, record.version)
+        return state
 
     # The operator's changes.
 
@@ -234,15 +245,16 @@ class LayoutState:
     def rows(self) -> list[object]:
         """Return the snapshot rows. There are none while the state follows from the cluster record."""
         tokens = self.tokens.all
-        return [self.current, tokens, self.moves] if self.current.version or tokens else []
+        rows = [self.current, tokens, self.moves, self.backed_up_ms]
+        return rows if self.current.version or tokens or self.backed_up_ms else []
 
     @classmethod
     def restored(cls, record: MetaRecord, rows: Sequence[bytes]) -> LayoutState:
         """Rebuild the state from the encoded results of :meth:`rows`. Raise ``ValueError`` if they are malformed."""
         state = cls(record)
         if rows:
-            layout, tokens, moves = rows
-            state.moves = decode_move_log(moves)
+            layout, tokens, moves, backed_up_ms = rows
+            state.moves, state.backed_up_ms = decode_move_log(moves), _decode_time(backed_up_ms)
             state.current, state.tokens = decode_layout(layout), JoinTokens(decode_join_tokens(tokens))
             if state.current.version > record.version:
                 raise ValueError("the layout is newer than the cluster record")

@@ -13,7 +13,16 @@ from typing import Any, Final
 
 import msgspec
 
-from holdfast.protocol.changes import AuditRecord, Changed, decode_audit_filter, decode_change, decode_tenancy_change
+from holdfast.protocol.backup import AUDIT_ACTION
+from holdfast.protocol.changes import (
+    AuditRecord,
+    Change,
+    Changed,
+    Note,
+    decode_audit_filter,
+    decode_change,
+    decode_tenancy_change,
+)
 from holdfast.protocol.cluster import JoinTokenInfo
 from holdfast.protocol.errors import Code, Conflict, HoldfastError, InvalidArgument
 from holdfast.protocol.frames import (
@@ -101,6 +110,11 @@ class MetaMachine(BaseMachine):
     def last_move(self) -> int:
         """The number of the latest move, which may be open."""
         return self._layout.moves.last
+
+    @property
+    def backed_up_ms(self) -> int:
+        """The Unix time at which the last backup of the running cluster was completed, or 0 if none is known."""
+        return self._layout.backed_up_ms
 
     @property
     def join_tokens(self) -> tuple[JoinTokenInfo, ...]:
@@ -220,6 +234,8 @@ class MetaMachine(BaseMachine):
             return Changed(0, 0, int(Code.BAD_MESSAGE), message)
         version = self._record.version + 1
         answer, touched = self.tenancy.change(change, version, self._layout)
+        if self.level >= HARDENED and not answer.code and _ends_backup(change):
+            self._layout.backed_up_ms = max(change.when_ms, 0)
         if touched:
             self._record = replace(self._record, version=version)
             if self.layout.version == version:
@@ -370,12 +386,14 @@ class MetaMachine(BaseMachine):
         self._record, self.tenancy, self.quota_shares = record, tenancy, quota_shares
         self._key_use, self._layout = key_use, layout
 
-    def reform(self, record: MetaRecord, shares: Iterable[ShareRow]) -> None:
+    def reform(self, record: MetaRecord, shares: Iterable[ShareRow], backed_up_ms: int = 0) -> None:
         """Replace the cluster record, except for its tenants, the layout and all quota shares. This bypasses the
-        log: a restore uses it to prepare the first snapshot of a new cluster."""
+        log: a restore uses it to prepare the first snapshot of a new cluster from a backup of ``backed_up_ms``."""
         self._record = replace(record, tenants=())
-        self._layout = LayoutState(record)
+        self._layout = self._layout.reformed(record)
+        self._layout.backed_up_ms = backed_up_ms
         self.quota_shares = QuotaShares.restored(*_shared_out(record, self.tenancy), shares)
+        self.quota_shares.filling, self.quota_shares.drained = _without_slots(record, self._layout)
 
     def rows_digest(self) -> bytes:
         digest = blake2b(encode(self._record), digest_size=16)
@@ -386,6 +404,11 @@ class MetaMachine(BaseMachine):
 
     def counts(self) -> dict[str, int]:
         return {"held": 0, "waiters": 0, "sessions": 0, "clients": 0, "slots": 0}
+
+
+def _ends_backup(change: Change) -> bool:
+    note = change.action
+    return isinstance(note, Note) and (note.tenant, note.action) == (OPERATOR, AUDIT_ACTION) and bool(note.outcome)
 
 
 def _shared_out(record: MetaRecord, tenancy: Tenancy) -> tuple[list[int], dict[int, Quotas], int]:

@@ -8,7 +8,10 @@ from dataclasses import dataclass
 from typing import Final
 
 from holdfast.protocol.backup import (
+    HOLD_S,
     PIECE_BYTES,
+    HoldMoves,
+    MovesHeld,
     NodeResponse,
     OpenSnapshot,
     ReadSnapshot,
@@ -19,8 +22,10 @@ from holdfast.protocol.errors import BadMessage, HoldfastError, Overloaded, Unav
 from holdfast.protocol.frames import UNREADABLE, encode
 from holdfast.protocol.messages import refusal_of
 
+from ..machine import META_GROUP, MetaMachine
 from ..raft.disk import DiskError
 from ..raft.snapshots import Snapshot
+from .controller import Controller
 from .engine_loop import EngineLoop
 from .environment import Clocks
 from .requests import GroupRequest
@@ -45,10 +50,11 @@ class _Opened:
 class SnapshotServer:
     """Handles the BACKUP messages of routers. The reads drive the work, so an abandoned backup costs nothing more."""
 
-    def __init__(self, node: int, engine: EngineLoop, clocks: Clocks) -> None:
+    def __init__(self, node: int, engine: EngineLoop, clocks: Clocks, controller: Controller) -> None:
         self._node = node
         self._engine = engine
         self._clocks = clocks
+        self._controller = controller
         self._loop = asyncio.get_running_loop()
         self._opened: dict[int, _Opened] = {}
 
@@ -56,6 +62,8 @@ class SnapshotServer:
         """Return the body of the response to a BACKUP message."""
         try:
             request = decode_node_request(body)
+            if isinstance(request, HoldMoves):
+                return encode(NodeResponse(held=self._hold_moves()))
             if isinstance(request, OpenSnapshot):
                 return encode(
                     NodeResponse(handle=self._open(request.group), nodes_ms=int(self._clocks.unix_s() * 1000))
@@ -73,6 +81,13 @@ class SnapshotServer:
         for opened in self._opened.values():
             opened.expiry.cancel()
         self._opened.clear()
+
+    def _hold_moves(self) -> MovesHeld:
+        meta = self._engine.machines.get(META_GROUP)
+        if not self._controller.is_active or not isinstance(meta, MetaMachine):
+            raise Unavailable(f"node {self._node} does not lead the meta group")
+        self._controller.hold_moves(HOLD_S)
+        return MovesHeld([each.group for each in meta.layout.groups], is_moving=meta.move is not None)
 
     def _open(self, group: int) -> int:
         replica = self._engine.host.replicas.get(group)

@@ -189,7 +189,7 @@ class Node:
         )
         self.executor = StepExecutor(number, self.engine, self.keeper, self._now, keeps_leaders=keep_leaders, zone=zone)
         self.controller = Controller(number, self.executor, self._now, propose=self._propose_to_meta)
-        self._snapshots = SnapshotServer(number, self.engine, self.clocks)
+        self._snapshots = SnapshotServer(number, self.engine, self.clocks, self.controller)
         admission = Admission(self.formation, self.members, lambda: self.formation.requires)
         self._joins = JoinServer(
             lambda: self.formation,

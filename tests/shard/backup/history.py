@@ -2,22 +2,26 @@
 
 from __future__ import annotations
 
+import secrets
 from contextlib import closing
 from pathlib import Path
 
 import msgspec
 
+from holdfast.protocol.changes import Change, SetCluster
+from holdfast.protocol.frames import Kind, Options, encode
 from holdfast.protocol.levels import NEWEST
 from holdfast.protocol.names import slot_of
 from holdfast_shard.backup.file import BackupWriter, Part
 from holdfast_shard.formation import new_formation, write_directory
 from holdfast_shard.machine import LockMachine, MetaMachine
+from holdfast_shard.machine.move_records import ExportSlots
 from holdfast_shard.raft.disk import RealDisk
 from holdfast_shard.raft.journal import Journal
 from holdfast_shard.raft.log import CONFIG, NO_OP, REGULAR
 from holdfast_shard.raft.snapshots import SnapshotStore
 from holdfast_shard.raft.voters import VoterList
-from tests.shard.machine.driver import Cluster
+from tests.shard.machine.driver import Cluster, Op, frame, section
 
 TAKEN_MS = 1_790_000_000_000
 
@@ -70,6 +74,26 @@ class History:
             journal.sync()
             journal.close()
         return path
+
+    def change(self, action, when_ms: int = TAKEN_MS) -> None:
+        """Apply a change with the operator's key."""
+        change = Change(secrets.token_bytes(16), self.formation.tenants[0].keys[0].id, "", when_ms, action)
+        self.groups[0].entry(frame(0, section(0, 0, [Op(Kind.CHANGE, options=Options(change=encode(change)))])))
+
+    def set_cluster(self, **settings) -> None:
+        self.change(SetCluster(**settings))
+
+    def step(self, group: int, change: bytes) -> None:
+        """Apply one step of a move."""
+        self.groups[group].entry(frame(0, section(0, 0, [Op(Kind.MOVE, options=Options(change=change))])))
+
+    def export(self, move: int, source: int, *names: str) -> None:
+        self.step(source, encode(ExportSlots(move, tuple(sorted({slot_of(1, name) for name in names})))))
+
+    def move(self, move: int, source: int, target: int, *names: str) -> None:
+        """Move the slots of these names between two groups, without telling the meta group."""
+        self.export(move, source, *names)
+        self.step(target, self.groups[source].machine.exported)
 
     def configure(self, group: int, voters: tuple[int, ...]) -> None:
         """Append a CONFIG entry, which is a no-op to the state machine."""

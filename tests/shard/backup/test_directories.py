@@ -64,7 +64,10 @@ def test_each_group_comes_from_replica_with_highest_term_and_then_index(tmp_path
     for directories in [(longer_log, higher_term, higher_index), (higher_index, higher_term, longer_log)]:
         assert backup(*directories)[1]["marks"] == 5
         with Backup(tmp_path / "out") as found:
-            assert all(list(found.chunks(n)) == list(group.machine.export()) for n, group in history.groups.items())
+            assert all(
+                list(found.chunks(found.parts[n])) == list(group.machine.export())
+                for n, group in history.groups.items()
+            )
 
 
 def test_directory_left_by_crash_is_read_without_any_change(tmp_path, history, backup) -> None:
@@ -91,7 +94,9 @@ def test_replica_that_moved_to_the_node_is_found_and_its_config_entries_change_n
     history.store_snapshot(node, 2)
     assert backup(node)[1]["marks"] == 4
     with Backup(tmp_path / "out") as found:
-        assert all(list(found.chunks(n)) == list(group.machine.export()) for n, group in history.groups.items())
+        assert all(
+            list(found.chunks(found.parts[n])) == list(group.machine.export()) for n, group in history.groups.items()
+        )
 
 
 def test_snapshot_left_by_interrupted_deletion_is_not_taken_for_the_group(tmp_path, history, backup) -> None:

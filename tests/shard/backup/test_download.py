@@ -7,7 +7,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from holdfast.protocol.backup import BackupStarted, OpenedSnapshot, OpenSnapshot, SnapshotPiece
+from holdfast.protocol.backup import HoldMoves, MovesHeld, OpenedSnapshot, OpenSnapshot, SnapshotPiece
 from holdfast.protocol.errors import Unavailable
 from holdfast_shard.backup import download
 from holdfast_shard.backup.file import Backup, BackupWriter
@@ -18,15 +18,24 @@ class Router:
     """Serves snapshots in small pieces, and passes the second piece of each through the next of ``faults``."""
 
     def __init__(self, history: History, directory: Path, faults) -> None:
-        for group in history.groups:
-            history.store_snapshot(directory, group)
-        self._files = {group: next(directory.glob(f"snapshot-{group}-*")).read_bytes() for group in history.groups}
+        self._history, self._directory = history, directory
+        self.cluster = history.formation.cluster
+        self._files: dict[int, bytes] = {}
         self._faults = iter(faults)
         self.opened: list[int] = []
         self.router_ms = self.nodes_ms = TAKEN_MS
+        self.holds = self.moving_for = 0
+        self.before_snapshot = lambda group: None
 
     def call(self, request, kind):
+        if isinstance(request, HoldMoves):
+            self.holds += 1
+            return MovesHeld(list(self._history.groups), is_moving=self.holds <= self.moving_for)
         if isinstance(request, OpenSnapshot):
+            assert self.holds > self.moving_for
+            self.before_snapshot(request.group)
+            self._history.store_snapshot(self._directory, request.group)
+            self._files[request.group] = next(self._directory.glob(f"snapshot-{request.group}-*")).read_bytes()
             self.opened.append(request.group)
             return OpenedSnapshot(1, request.group, self.router_ms, self.nodes_ms)
         file = self._files[request.handle]
@@ -39,8 +48,8 @@ def unavailable(_: bytes) -> bytes:
 
 
 def fetch(router: Router, path: Path) -> None:
-    with BackupWriter(path, "cluster") as writer:
-        download.download(router, BackupStarted("cluster", [0, 1, 2]), writer, lambda _: None)
+    with BackupWriter(path, router.cluster) as writer:
+        download.download(router, writer, lambda _: None)
         writer.finish()
 
 
@@ -51,7 +60,9 @@ def test_group_is_fetched_again_after_failure_or_corruption_and_meta_group_is_la
     fetch(router, tmp_path / "out")
     assert router.opened == [1, 1, 1, 2, 0]
     with Backup(tmp_path / "out") as found:
-        assert all(list(found.chunks(n)) == list(group.machine.export()) for n, group in history.groups.items())
+        assert all(
+            list(found.chunks(found.parts[n])) == list(group.machine.export()) for n, group in history.groups.items()
+        )
 
 
 @pytest.mark.parametrize(
@@ -67,6 +78,45 @@ def test_backup_records_how_far_nodes_are_ahead_of_earliest_other_clock(
     fetch(router, tmp_path / "out")
     with Backup(tmp_path / "out") as found:
         assert {(part.taken_ms - TAKEN_MS, part.ahead_ms) for part in found.parts.values()} == {(taken_ms, ahead_ms)}
+
+
+def test_backup_waits_for_the_open_move_and_renews_its_hold(tmp_path, monkeypatch) -> None:
+    monkeypatch.setattr(download, "RENEW_S", 0)
+    router = Router(History(), tmp_path, [])
+    router.moving_for = 2
+    fetch(router, tmp_path / "out")
+    assert router.holds > 3 + len(router.opened)
+
+
+def test_move_that_never_finishes_ends_backup(tmp_path, monkeypatch) -> None:
+    for name in ("MOVE_S", "RETRY_S", "RETRY_FOR_S"):
+        monkeypatch.setattr(download, name, 0)
+    router = Router(History(), tmp_path, [])
+    router.moving_for = 99
+    with pytest.raises(Unavailable, match="a move of slots does not finish"):
+        fetch(router, tmp_path / "out")
+
+
+@pytest.mark.parametrize(("source", "target"), [(2, 1), (1, 2)], ids=["in no snapshot", "in two snapshots"])
+@pytest.mark.parametrize("moves", [download.ATTEMPTS - 1, download.ATTEMPTS])
+def test_backup_starts_again_if_a_slot_moved_between_snapshots(tmp_path, source, target, moves) -> None:
+    history = History()
+    router, names = Router(history, tmp_path, []), history.names(source, moves)
+
+    def move(group: int) -> None:
+        if group == 2 and names:
+            history.move(len(router.opened), source, target, names.pop())
+
+    router.before_snapshot = move
+    if moves == download.ATTEMPTS:
+        with pytest.raises(Unavailable, match="slots have moved during each of 3 attempts"):
+            fetch(router, tmp_path / "out")
+        return
+    fetch(router, tmp_path / "out")
+    with Backup(tmp_path / "out") as found:
+        assert all(
+            list(found.chunks(found.parts[n])) == list(each.machine.export()) for n, each in history.groups.items()
+        )
 
 
 def test_group_that_keeps_failing_ends_backup_with_advice(tmp_path, monkeypatch) -> None:

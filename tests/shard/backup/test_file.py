@@ -43,7 +43,11 @@ def small(tmp_path: Path) -> Path:
 def test_reader_returns_written_chunks_and_file_is_private(small: Path) -> None:
     with Backup(small) as backup:
         assert (backup.cluster, backup.parts) == ("cluster", {1: Part(1, 5), 0: Part(0, 5)})
-        assert [list(backup.chunks(group)) for group in (0, 1, 0)] == [[b"meta"], [b"one", b"two"], [b"meta"]]
+        assert [list(backup.chunks(backup.parts[group])) for group in (0, 1, 0)] == [
+            [b"meta"],
+            [b"one", b"two"],
+            [b"meta"],
+        ]
     assert small.stat().st_mode & 0o777 == 0o600
     assert list(small.parent.iterdir()) == [small]
 
@@ -121,7 +125,7 @@ def test_summary_reports_longest_lease_with_its_lock_delay_at_every_level(tmp_pa
     assert (found.level, found.longest_lease_ms, found.groups, found.slots_missing) == (level, 32_000, 1, SLOTS // 2)
 
 
-def test_snapshots_that_are_newer_invalid_or_overlapping_are_rejected(tmp_path: Path) -> None:
+def test_snapshots_that_are_newer_or_invalid_are_rejected(tmp_path: Path) -> None:
     history = History()
     meta, locks = (list(history.groups[group].machine.export()) for group in (0, 1))
     for machine in (history.groups[0].machine, history.groups[1].machine):
@@ -133,7 +137,6 @@ def test_snapshots_that_are_newer_invalid_or_overlapping_are_rejected(tmp_path: 
         ({0: meta[:1]}, "the snapshot of group 0 is invalid"),
         ({0: meta, 1: []}, "the snapshot of group 1 is invalid"),
         ({0: meta, 1: [*locks, b"\xc1"]}, "the snapshot of group 1 is invalid"),
-        ({0: meta, 1: locks, 2: locks}, "is in group 1 and in group 2"),
     ]:
         with pytest.raises(BackupUnusable, match=why):
             summary_of(written(tmp_path / "file", parts, history.formation.cluster))
@@ -149,6 +152,6 @@ def test_sample_of_version_1_is_read_whole() -> None:
     with Backup(SAMPLE) as backup:
         for group in (1, 2):
             machine = LockMachine(history.formation.genesis(group))
-            machine.restore(backup.chunks(group))
+            machine.restore(backup.chunks(backup.parts[group]))
             view = Cluster(machine, machine.term + 1).client().view(history.names(group, 1)[0])
             assert sorted(mark.kind for mark in view.marks) == sorted(MarkKind)
