@@ -132,7 +132,7 @@ MUTANTS = (
     _mutant("marks move with the source's deadlines", Promise.WINDOW, patch(Moves, "_marks", _marks_with_deadlines)),
     _mutant("offers lose their order in a move", Promise.IN_ORDER, patch(Moves, "_marks", _marks_unordered)),
     _mutant("exported offers stay listed", Promise.ONE_HOLDER, _within("_give_up", LockTable, "_unlist", _nothing)),
-    _mutant("imported offers wake no claims", Promise.WORK, _within("_take", LockTable, "wake", _nothing)),
+    _mutant("imported offers wake no claims", Promise.WORK, patch(Moves, "_serve_offers", _nothing)),
     _mutant("request ids do not move", Promise.ONCE, patch(Moves, "_requests", lambda *_: [])),
     _mutant("the floors of a restore do not move", Promise.GATE, patch(Moves, "_raise_floors", _nothing)),
     _mutant("the marks' quota does not move", Promise.COUNTED, patch(Moves, "_shift_shares", _nothing)),

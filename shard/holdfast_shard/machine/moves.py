@@ -36,7 +36,7 @@ from .move_records import (
 from .request_ids import PastRequest
 from .responses import wrong_name
 from .rows import CACHE, OFFER, Lock, Mark
-from .work import END_CLAIMS
+from .work import END_CLAIMS, SERVE
 
 OLD_CLAIMS_SHOWN_MAX: Final = 8
 _ARRAY_HEAD_BYTES: Final = 4
@@ -270,6 +270,7 @@ class Moves:
             lock_table.set_owned(slot, is_owned=True)
         for row in step.rows:
             self._take(row)
+        self._serve_offers(step.rows)
         held = _held_by_tenant(step.rows)
         self._shift_shares(held, 1)
         lock_table.moves.last, lock_table.moves.pause = MoveResult(step.move, step.slots, held), Pause()
@@ -309,8 +310,17 @@ class Moves:
             lock = lock_table.row(tenant, row.slot, row.name)
             lock_table.add_mark(Mark(lock, row.kind, row.value, row.remaining_ms and clock + row.remaining_ms))
             tenant.work += 1
-            if row.kind == OFFER:
+
+    def _serve_offers(self, rows: Iterable[MovedRow]) -> None:
+        """Give the imported offers to waiting claims, or list them. Those beyond one move's rows follow in order."""
+        lock_table = self._lock_table
+        offers = [row for row in rows if isinstance(row, MovedMark) and row.kind == OFFER]
+        for at, row in enumerate(offers):
+            lock = lock_table.find(lock_table.tenants[row.tenant], row.slot, row.name)
+            if lock is not None and at < limits.MOVE_ROWS_MAX:
                 lock_table.wake(lock)
+            elif lock is not None:
+                lock_table.work.defer(row.tenant, (SERVE, row.slot, row.name))
 
     # Old claims.
 

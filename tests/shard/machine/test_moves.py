@@ -296,6 +296,16 @@ def test_offers_leave_the_source_and_reach_the_targets_claims_in_order(a, b) -> 
     assert [*b.granted(), b.claim(prefix="q/").detail, b.claim(prefix="q/").detail] == names
 
 
+def test_offers_of_a_large_slot_are_listed_over_several_entries_and_keep_their_order(a, b, monkeypatch) -> None:
+    names = [f"{{t}}/{at}" for at in range(30, 0, -1)]
+    a.one.batch([Op(Kind.MARK, name=name, lease=MarkKind.OFFER) for name in names])
+    monkeypatch.setattr(limits, "MOVE_ROWS_MAX", 5)
+    monkeypatch.setattr(limits, "STEPS_PER_ENTRY_MAX", 4)
+    move(a, b)
+    assert b.machine.backlog
+    assert [b.claim().detail for _ in names] == names
+
+
 def test_floors_of_a_restore_reach_a_group_that_was_added_later(a, b) -> None:
     floor = STAMP_MIN + 9 << TOKENS_PER_SECOND_BITS
     a.machine._lock_table.restored = Restored(0, floor, 5000)
