@@ -14,7 +14,7 @@ from holdfast.protocol.tls import Certificates
 from holdfast.servers.telemetry.histogram import Durations
 from holdfast.servers.telemetry.metrics import Instruments, Measured, Observe, single
 
-from ..machine import Machine
+from ..machine import META_GROUP, Machine, MetaMachine
 from ..raft import MultiRaftHost, Replica
 from .controller import Controller
 from .controller_metrics import create_controller_metrics
@@ -64,6 +64,8 @@ class NodeMetrics:
         self._counts: dict[int, dict[str, int]] = {}
         self._checkpoints: dict[int, dict[int, tuple[int, bytes]]] = {}
         self._clock_ahead_s = 0.0
+        self._backed_up_s: list[float] = []
+        """The time of the last backup, if this node has a replica of the meta group."""
         self.tenants = TenantMetrics(engine.services, self._led_term, tenant_ids)
         self.instruments = Instruments("holdfast.node", POINTS_MAX, lambda: [tls], look=self._look)
         self._create()
@@ -87,6 +89,8 @@ class NodeMetrics:
             for group, machine in machines.items()
         }
         self._clock_ahead_s = self._clocks.ahead_s()
+        meta = machines.get(META_GROUP)
+        self._backed_up_s = [meta.backed_up_ms / 1000] if isinstance(meta, MetaMachine) else []
         self.tenants.collect()
 
     def _create(self) -> None:
@@ -150,6 +154,11 @@ class NodeMetrics:
             "clock.ahead_seconds",
             single(lambda: self._clock_ahead_s),
             "Offset of this node's clock from the median of all nodes, measured when they last connected",
+        )
+        gauge(
+            "last_backup_timestamp_seconds",
+            lambda: map(Observation, self._backed_up_s),
+            "Unix time at which the last backup of the running cluster was completed, or 0 if there was none",
         )
 
     def _replicas(self, value: Callable[[Replica], int]) -> Observe:

@@ -6,8 +6,11 @@ from pathlib import Path
 
 import pytest
 
+from holdfast.protocol.backup import AUDIT_ACTION
+from holdfast.protocol.changes import Note
 from holdfast.protocol.frames import Kind, MarkKind, Options, Status, encode
 from holdfast.protocol.names import slot_of
+from holdfast.protocol.tenants import OPERATOR
 from holdfast_shard.backup.directories import Survivors
 from holdfast_shard.backup.file import Backup, BackupWriter
 from holdfast_shard.backup.restore import Restore
@@ -15,10 +18,11 @@ from holdfast_shard.backup.summary import summarize
 from holdfast_shard.machine import Genesis, LockMachine, MetaMachine
 from holdfast_shard.machine.move_records import MoveStatus, PauseSlots
 from holdfast_shard.machine.slot_moves import Move, MoveEnd
-from tests.shard.backup.history import History
+from tests.shard.backup.history import TAKEN_MS, History
 from tests.shard.machine.driver import Cluster
 
 GATE, WINDOW, OFFER = MarkKind.GATE, MarkKind.WINDOW, MarkKind.OFFER
+SAMPLE = Path(__file__).with_name("version-1-moving.backup")
 NOW_MS = 1_850_000_000_000
 
 
@@ -178,6 +182,25 @@ def test_marks_of_a_group_that_an_older_meta_group_lacks_return_to_the_owner_in_
     node = history.store(tmp_path / "node", 1)
     history.store_snapshot(node, 3)
     assert rescue(tmp_path, node).marks(name) == {1: {GATE: 8}}
+
+
+def test_sample_with_an_unfinished_export_and_a_supplement_is_restored_whole() -> None:
+    exported, lost, stayed = History().names(1, 3)
+    with Backup(SAMPLE) as backup:
+        assert [(part.group, part.slots) for part in backup.supplements] == [(1, (slot_of(1, lost),))]
+    new = Restored(SAMPLE)
+    assert [new.marks(name) for name in (exported, lost, stayed)] == [{1: {GATE: 2}}, {2: {GATE: 1}}, {1: {GATE: 2}}]
+    assert (new.summary.marks, new.summary.slots_missing, new.meta.layout.lock_groups) == (3, 0, 2)
+
+
+def test_time_of_the_last_completed_backup_survives_a_snapshot_and_a_restore_sets_it(tmp_path) -> None:
+    history = History()
+    meta = history.groups[0]
+    history.change(Note(OPERATOR, AUDIT_ACTION, "cluster", outcome="5 bytes"), when_ms=7000)
+    history.change(Note(OPERATOR, AUDIT_ACTION, "cluster"), when_ms=8000)
+    meta.restart()
+    assert meta.machine.backed_up_ms == 7000
+    assert Restored(history.back_up(tmp_path / "file")).meta.backed_up_ms == TAKEN_MS
 
 
 def test_restore_keeps_the_wanted_shape_and_gives_a_drained_group_only_sessions(tmp_path, history) -> None:
