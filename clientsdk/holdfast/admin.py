@@ -15,7 +15,7 @@ from typing import Any, Final, Literal
 from ._client.reprs import client_repr
 from ._transport.admin import AdminTransport
 from ._transport.url import key_of, parse_url, warn_of_unknown_variables
-from ._util.arguments import Seconds, admin_timeout_s_of, join_ttl_ms_of
+from ._util.arguments import Seconds, admin_timeout_s_of, join_ttl_ms_of, pause_ms_of
 from .protocol import administration
 from .protocol.administration import (
     AddressUse,
@@ -559,15 +559,28 @@ class Admin(AdminTransport):
         """
         return await self._request_newer(ShowCluster(), ClusterInfo)
 
-    async def set_cluster(self, *, replicas: int | None = None, leader_zone: str | None = None) -> ClusterInfo:
+    async def set_cluster(
+        self,
+        *,
+        groups: int | None = None,
+        replicas: int | None = None,
+        leader_zone: str | None = None,
+        pause: Seconds | None = None,
+        end_old_claims: bool | None = None,
+    ) -> ClusterInfo:
         """Change the wanted shape of the cluster. This requires the operator's key.
 
         Settings that are not passed keep their values. The cluster carries out the change while it serves. Use
         :meth:`wait_until_settled` to wait for the end.
 
         Args:
+            groups: The number of lock groups that share the slots. Missing groups are added, and higher ones are
+                drained, but never deleted.
             replicas: The number of replicas of each lock group: 1, 3 or 5.
             leader_zone: The region or zone in which leaders are kept. An empty string lets them be anywhere.
+            pause: The longest time for which a move postpones the acquires in its slots, up to 4 seconds.
+            end_old_claims: Whether slots move although clients of release 0.4.0 have made claims. Their waiting claims
+                then raise ``Rejected``. A call with ``groups`` turns this off unless it is passed.
 
         Returns:
             The cluster right after the change was recorded.
@@ -575,7 +588,10 @@ class Admin(AdminTransport):
         Raises:
             Conflict: If the cluster has too few nodes or none in the leader zone, or has not been upgraded to level 5.
         """
-        return await self._request_newer(SetCluster(replicas, leader_zone), ClusterInfo)
+        pause_ms = None if pause is None else pause_ms_of(pause)
+        return await self._request_newer(
+            SetCluster(replicas, leader_zone, groups, pause_ms, end_old_claims), ClusterInfo
+        )
 
     async def remove_node(self, node: int, *, cancel: bool = False) -> ClusterInfo:
         """Move all replicas off a node, and remove it from the cluster for good. This requires the operator's key.

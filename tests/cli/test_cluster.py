@@ -138,6 +138,9 @@ def test_refused_change_exits_with_1(router, capfd):
         (["--replicas", "2", "--yes"], "must be 1, 3 or 5, got 2"),
         (["--replicas", "3", "--yes", "--timeout", "soon"], "not a duration"),
         (["--leader-zone", "eu/a/1", "--yes"], "--leader-zone must be NAME or REGION/NAME"),
+        (["--groups", "0", "--yes"], "--groups"),
+        (["--groups", "4097", "--yes"], "--groups"),
+        (["--pause", "4001ms", "--yes"], "pause must be"),
         (["--replicas", "3"], "confirm with --yes"),
     ],
 )
@@ -196,3 +199,18 @@ def test_leader_zone_is_set_or_cleared(router, monkeypatch, capfd, zone, questio
     assert run_program(["cluster", "set", "--leader-zone", zone]) == 0
     assert question in capfd.readouterr().err
     assert SetCluster(leader_zone=zone) in router.requests
+
+
+def test_more_groups_are_confirmed_as_lasting_and_the_moves_are_counted_down(router, monkeypatch, capfd):
+    def moved(slots):
+        groups = [GROUPS[0], replace(GROUPS[1], slots=4096 - slots, wanted_slots=2048)]
+        return replace(SETTLED, settled=False, groups=groups)
+
+    type_in_terminal(monkeypatch, "y\n")
+    monkeypatch.setattr("holdfast.cli.cluster.UPDATE_S", 3600)
+    router.responses = [SETTLED, moved(0), moved(32), moved(64), SETTLED]
+    assert run_program(["cluster", "set", "--groups", "2", "--pause", "4s", "--end-old-claims"]) == 0
+    assert SetCluster(groups=2, pause_ms=4000, end_old_claims=True) in router.requests
+    err = capfd.readouterr().err
+    assert "This adds 1 group, which can later be drained but not deleted" in err
+    assert (err.count("left to move"), "2016 slots left to move" in err) == (1, True)

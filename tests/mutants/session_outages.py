@@ -49,7 +49,7 @@ MUTANTS = (
         patch(Parts, "__init__", _formed_like_the_table), _OUTAGES,
     ),
     Mutant(
-        "a session outlives a later part that held a lock", Promise.TOLD,
+        "a session of an earlier release gets no part in a new group", Promise.FULL_TIME,
         patch(Parts, "is_noted", lambda self, group: self.key.has_notes), _OUTAGES,
     ),
     Mutant(

@@ -18,6 +18,7 @@ from holdfast.protocol.limits import (
     LOCK_DELAY_MS_MAX,
     MARK_TTL_MS_MAX,
     METADATA_BYTES_MAX,
+    MOVE_PAUSE_MS_MAX,
     NAME_BYTES_MAX,
     PERMITS_MAX,
     REASON_BYTES_MAX,
@@ -92,6 +93,11 @@ def join_ttl_ms_of(ttl: Seconds | None) -> int | None:
     if ttl is None:
         return None
     return round(_seconds_of(ttl, "ttl", JOIN_TTL_MS_MIN / 1000, JOIN_TTL_MS_MAX / 1000, "None or ") * 1000)
+
+
+def pause_ms_of(pause: Seconds) -> int:
+    """Convert the pause of a slot move to milliseconds."""
+    return round(_seconds_of(pause, "pause", 0.001, MOVE_PAUSE_MS_MAX / 1000) * 1000)
 
 
 def wait_ms_of(wait: Seconds | None) -> int:

@@ -2,15 +2,19 @@
 
 from __future__ import annotations
 
+import math
+import time
 from collections.abc import Awaitable, Callable, Iterable, Iterator
 from typing import Annotated, Final
 
 import typer
-from msgspec.structs import asdict
 
+from holdfast._util.arguments import pause_ms_of
 from holdfast.admin import Admin
 from holdfast.protocol.cluster import ClusterInfo, GroupInfo, NodeInfo, SetCluster, Waiting
 from holdfast.protocol.layout import REPLICA_COUNTS
+from holdfast.protocol.limits import SLOTS
+from holdfast.protocol.messages import META_GROUP
 from holdfast.protocol.typed import cleaned
 from holdfast.protocol.zones import check_zone
 
@@ -20,8 +24,9 @@ from .durations import seconds
 from .exits import Exit, Stop
 from .output import Json, day, duration, note, print_json, print_rows, printable
 
-META_GROUP: Final = 0
 TIMEOUT: Final = "10m"
+UPDATE_S: Final = 2.0
+"""The shortest time between two lines of progress about the same subject."""
 GOES_ON: Final = "the cluster continues by itself: follow it with 'holdfast cluster wait'"
 
 Timeout = Annotated[str, typer.Option(metavar="DURATION", help="How long to wait for the cluster to settle.")]
@@ -56,7 +61,7 @@ def show(as_json: Json = False) -> int:
 
 @cluster.command()
 def wait(timeout: Timeout = TIMEOUT, as_json: Json = False) -> int:
-    """Wait until every group has its wanted replicas, and show the progress.
+    """Wait until every group has its wanted replicas and slots, and show the progress.
 
     The exit code is 75 if the cluster has not settled in time.
     """
@@ -66,12 +71,22 @@ def wait(timeout: Timeout = TIMEOUT, as_json: Json = False) -> int:
 
 @cluster.command(name="set")
 def set_(
+    groups: Annotated[
+        int | None, typer.Option(metavar="N", min=1, max=SLOTS, help="Number of lock groups that share the slots.")
+    ] = None,
     replicas: Annotated[
         int | None, typer.Option(metavar="1|3|5", help="Number of replicas of each lock group.")
     ] = None,
     leader_zone: Annotated[
         str | None, typer.Option(metavar="ZONE", help="Region or zone in which to keep leaders; '' for any.")
     ] = None,
+    pause: Annotated[
+        str | None,
+        typer.Option(metavar="DURATION", help="How long a move may postpone acquires in its slots (at first 250ms)."),
+    ] = None,
+    end_old_claims: Annotated[
+        bool, typer.Option("--end-old-claims", help="Move slots even if that cancels waiting claims of SDK 0.4.0.")
+    ] = False,
     yes: Yes = False,
     no_wait: NoWait = False,
     timeout: Timeout = TIMEOUT,
@@ -82,10 +97,14 @@ def set_(
     This requires the operator key. The change continues if this command is interrupted. The exit code is 1 if the
     change is refused, and 75 if the cluster has not settled in time.
     """
-    wanted = SetCluster(replicas, leader_zone and cleaned(leader_zone))
+    pause_s = None if pause is None else seconds(pause, "--pause")
+    zone, pause_ms = leader_zone and cleaned(leader_zone), None if pause_s is None else pause_ms_of(pause_s)
+    wanted = SetCluster(replicas, zone, groups, pause_ms, end_old_claims or None)
     _check(wanted)
     change(
-        lambda admin: admin.set_cluster(**asdict(wanted)),
+        lambda admin: admin.set_cluster(
+            groups=groups, replicas=replicas, leader_zone=zone, pause=pause_s, end_old_claims=wanted.end_old_claims
+        ),
         None if yes else lambda state: "\n".join(_consequences(state, wanted)),
         no_wait=no_wait,
         timeout=timeout,
@@ -96,18 +115,35 @@ def set_(
 
 def _check(wanted: SetCluster) -> None:
     if wanted == SetCluster():
-        raise typer.BadParameter("nothing to change: pass --replicas or --leader-zone")
+        raise typer.BadParameter(
+            "nothing to change: pass --groups, --replicas, --leader-zone, --pause or --end-old-claims"
+        )
     if wanted.replicas not in (None, *REPLICA_COUNTS):
         raise typer.BadParameter(f"must be 1, 3 or 5, got {wanted.replicas}", param_hint="--replicas")
     check_zone(wanted.leader_zone or "", "--leader-zone")
 
 
 def _consequences(state: ClusterInfo, wanted: SetCluster) -> Iterator[str]:
+    if wanted.groups is not None:
+        yield _group_consequences(state, wanted.groups)
     if wanted.replicas is not None:
         yield _replica_consequences(state, wanted.replicas)
     if wanted.leader_zone is not None:
         place = f"move to {wanted.leader_zone}" if wanted.leader_zone else "spread over all zones"
         yield f"The leaders of cluster {state.cluster} will {place}."
+    if wanted.pause_ms is not None:
+        yield f"An acquire in a moving slot will be postponed by up to {duration(wanted.pause_ms)}."
+    if wanted.end_old_claims:
+        yield "Waiting claims of SDK 0.4.0 will be cancelled after each move, and raise Rejected."
+
+
+def _group_consequences(state: ClusterInfo, groups: int) -> str:
+    text = f"Cluster {state.cluster} will spread its slots over {_count(groups, 'lock group')}"
+    if groups == state.wanted.groups:
+        return f"{text}, as before."
+    added = groups - (len(state.groups) - 1)
+    lasting = f"\nThis adds {_count(added, 'group')}, which can later be drained but not deleted." if added > 0 else ""
+    return f"{text} instead of {state.wanted.groups}. A slot moves only while none of its locks is in use.{lasting}"
 
 
 def _replica_consequences(state: ClusterInfo, replicas: int) -> str:
@@ -164,19 +200,25 @@ class _Progress:
 
     def __init__(self, first: ClusterInfo | None = None) -> None:
         self._voters = {group.group: group.voters for group in first.groups} if first else {}
-        self._obstacles: list[Waiting] = []
+        self._shown: dict[object, tuple[float, str]] = {}
+        """The last line about each subject, with the time at which it was printed."""
 
     def show(self, state: ClusterInfo) -> None:
-        for line in self._news(state):
-            note(line)
-        self._voters = {group.group: group.voters for group in state.groups}
-        self._obstacles = state.waiting
-
-    def _news(self, state: ClusterInfo) -> Iterator[str]:
         for group in state.groups:
             if group.voters != self._voters.get(group.group, group.voters):
-                yield f"{_group_name(group.group)} now has the voters {_listed(group.voters)}"
-        yield from (_obstacle(each) for each in state.waiting if each not in self._obstacles)
+                note(f"{_group_name(group.group)} now has the voters {_listed(group.voters)}")
+            self._voters[group.group] = group.voters
+        if left := sum(max(group.slots - group.wanted_slots, 0) for group in state.groups):
+            self._update("slots", f"{_count(left, 'slot')} left to move")
+        for each in state.waiting:
+            self._update((each.group, each.reason), _obstacle(each))
+
+    def _update(self, subject: object, line: str) -> None:
+        now = time.monotonic()
+        at, before = self._shown.get(subject, (-math.inf, ""))
+        if line != before and now - at >= UPDATE_S:
+            self._shown[subject] = now, line
+            note(line)
 
 
 def _print_result(state: ClusterInfo, *, as_json: bool) -> None:
@@ -208,7 +250,7 @@ def _node_row(node: NodeInfo) -> tuple[object, ...]:
 
 
 def _group_row(group: GroupInfo) -> tuple[object, ...]:
-    slots = str(group.slots) if group.slots == group.wanted_slots else f"{group.slots} of {group.wanted_slots}"
+    slots = str(group.slots) if group.slots == group.wanted_slots else f"{group.slots} -> {group.wanted_slots}"
     name, slots = ("meta", "-") if group.group == META_GROUP else (str(group.group), slots)
     return name, group.leader or "-", _listed(group.voters), _listed(group.learners), slots
 

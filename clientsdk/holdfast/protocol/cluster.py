@@ -29,6 +29,12 @@ class SetCluster(Struct, frozen=True, tag="cluster.set", forbid_unknown_fields=T
 
     replicas: Annotated[int, Meta(description="The number of replicas of each lock group: 1, 3 or 5.")] | None = None
     leader_zone: Annotated[str, Meta(description="The region or zone for leaders; empty for any.")] | None = None
+    groups: Annotated[int, Meta(description="The number of lock groups that share the slots.")] | None = None
+    pause_ms: Annotated[int, Meta(description="How long a move may postpone acquires in its slots.")] | None = None
+    end_old_claims: (
+        Annotated[bool, Meta(description="Whether to cancel the waiting claims of SDK 0.4.0 so that slots can move.")]
+        | None
+    ) = None
 
 
 class CreateJoinToken(Struct, frozen=True, tag="node.token", forbid_unknown_fields=True):
@@ -47,7 +53,7 @@ class WantedInfo(Struct, frozen=True):
     """The shape that the operator has chosen for the cluster."""
 
     groups: int
-    """The number of lock groups."""
+    """The number of lock groups that share the slots. Groups with higher numbers are drained."""
     replicas: int
     """The number of replicas of each lock group."""
     leader_zone: str
@@ -98,7 +104,8 @@ class Waiting(Struct, frozen=True):
     group: int
     """The group number."""
     reason: str
-    """The kind of obstacle: ``catching_up``, ``node_down`` or ``no_leader``."""
+    """The kind of obstacle: ``catching_up``, ``node_down``, ``no_leader``, ``pinned``, ``too_large`` or
+    ``old_claims``."""
     detail: str
     """A sentence for people, which names the group."""
 

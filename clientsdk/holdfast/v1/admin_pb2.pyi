@@ -826,14 +826,20 @@ class GetClusterResponse(_message.Message):
     def __init__(self, cluster: _Optional[_Union[Cluster, _Mapping]] = ...) -> None: ...
 
 class UpdateClusterRequest(_message.Message):
-    __slots__ = ("request_id", "replicas", "leader_zone")
+    __slots__ = ("request_id", "replicas", "leader_zone", "groups", "pause_ms", "end_old_claims")
     REQUEST_ID_FIELD_NUMBER: _ClassVar[int]
     REPLICAS_FIELD_NUMBER: _ClassVar[int]
     LEADER_ZONE_FIELD_NUMBER: _ClassVar[int]
+    GROUPS_FIELD_NUMBER: _ClassVar[int]
+    PAUSE_MS_FIELD_NUMBER: _ClassVar[int]
+    END_OLD_CLAIMS_FIELD_NUMBER: _ClassVar[int]
     request_id: str
     replicas: int
     leader_zone: str
-    def __init__(self, request_id: _Optional[str] = ..., replicas: _Optional[int] = ..., leader_zone: _Optional[str] = ...) -> None: ...
+    groups: int
+    pause_ms: int
+    end_old_claims: bool
+    def __init__(self, request_id: _Optional[str] = ..., replicas: _Optional[int] = ..., leader_zone: _Optional[str] = ..., groups: _Optional[int] = ..., pause_ms: _Optional[int] = ..., end_old_claims: _Optional[bool] = ...) -> None: ...
 
 class UpdateClusterResponse(_message.Message):
     __slots__ = ("cluster",)

@@ -6,7 +6,6 @@ The description is the controller's view. While there is no controller, the rout
 from __future__ import annotations
 
 import asyncio
-import struct
 import time
 from collections import Counter
 from collections.abc import Awaitable, Callable, Mapping
@@ -21,7 +20,7 @@ from holdfast.protocol.messages import MetaRecord
 from holdfast.protocol.status import ClusterStatus
 from holdfast.protocol.zones import zone_warnings
 
-from ..dispatch.groups import META_GROUP, Groups
+from ..dispatch.groups import META_GROUP, Groups, owners_of
 from ..dispatch.nodes import NodeConnections
 from .directory import Directory
 
@@ -71,7 +70,7 @@ class Shape:
 
     async def _describe(self, view: ControllerView | None) -> ClusterInfo:
         view = view or await self._own_view()
-        return describe(view, self._record, self._node_connections.addresses, int(time.time() * 1000))
+        return describe(view, self.cluster, self._node_connections.addresses, int(time.time() * 1000))
 
     @property
     def _record(self) -> MetaRecord:
@@ -88,10 +87,10 @@ class Shape:
     async def _own_view(self) -> ControllerView:
         report, record = msgspec.convert(await self._status(), ClusterStatus), self._record
         layout = self._node_connections.layout or genesis_layout(record.nodes, record.groups)
-        return view_without_controller(report, layout, record.version)
+        return view_without_controller(report, layout, record)
 
 
-def view_without_controller(report: ClusterStatus, layout: Layout, record_version: int) -> ControllerView:
+def view_without_controller(report: ClusterStatus, layout: Layout, record: MetaRecord) -> ControllerView:
     """Derive a view from the status of the nodes. It counts as settled only below the level that allows changes."""
     leaders = report.leaders()
     levels = [group.level for node in report.nodes for group in node.groups if group.group == META_GROUP]
@@ -102,7 +101,8 @@ def view_without_controller(report: ClusterStatus, layout: Layout, record_versio
     up = tuple(node.node for node in report.nodes if node.up)
     slow = tuple(node.node for node in report.nodes if node.slow)
     settled, warnings = level < HARDENED and not waiting, tuple(zone_warnings(layout))
-    return ControllerView(layout, record_version, level, up, slow, leaders, waiting, settled, warnings)
+    slots = Counter(owners_of(record.table))
+    return ControllerView(layout, record.version, level, up, slow, leaders, waiting, settled, warnings, slots=slots)
 
 
 def _without_leader(group: GroupLayout) -> str:
@@ -110,10 +110,10 @@ def _without_leader(group: GroupLayout) -> str:
     return f"group {group.group} has no leader: a majority of its voters ({voters}) must be running and connected"
 
 
-def describe(view: ControllerView, record: MetaRecord, addresses: Mapping[int, str], now_ms: int) -> ClusterInfo:
+def describe(view: ControllerView, cluster: str, addresses: Mapping[int, str], now_ms: int) -> ClusterInfo:
     """Convert a view to the public format."""
     layout = view.layout
-    slots = Counter(group for (group,) in struct.iter_unpack("<H", record.table.groups))
+    wanted_slots = layout.wanted_slots(view.slots)
     votes = Counter(node for group in layout.groups for node in group.voters)
     leads = Counter(view.leaders.values())
     nodes = [
@@ -135,16 +135,16 @@ def describe(view: ControllerView, record: MetaRecord, addresses: Mapping[int, s
             leader=view.leaders.get(each.group, 0),
             voters=list(each.voters),
             learners=sorted(each.newcomers),
-            slots=slots[each.group],
-            wanted_slots=slots[each.group],
+            slots=view.slots.get(each.group, 0),
+            wanted_slots=wanted_slots.get(each.group, 0),
         )
         for each in layout.groups
     ]
     return ClusterInfo(
-        cluster=record.cluster,
+        cluster=cluster,
         level=view.level,
         settled=view.settled,
-        wanted=WantedInfo(len(groups) - 1, layout.replicas, layout.leader_zone),
+        wanted=WantedInfo(layout.lock_groups, layout.replicas, layout.leader_zone),
         nodes=nodes,
         groups=groups,
         waiting=list(view.waiting),

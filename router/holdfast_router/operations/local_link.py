@@ -312,7 +312,9 @@ async def gather_page(
     a few. A page that has rows ends before a group without a leader, so that only the next page waits and fails.
     """
     found: list[tuple[int, V]] = []
-    groups = [group for group in core.all_groups() if group.number >= start.group]
+    # A drained group has no locks, but it keeps its parts of sessions.
+    candidates = core.known_groups() if kind == Kind.SESSIONS else core.all_groups()
+    groups = [group for group in candidates if group.number >= start.group]
     for at, group in enumerate(groups):
         if found and leaders().get(group.number) == 0:
             return found, Cursor(start.what, start.prefix, group.number, "")

@@ -41,6 +41,8 @@ async def test_operator_sees_the_shape_and_a_tenant_does_not(node, router):
         (SetCluster(3), Conflict, "node"),
         (SetCluster(leader_zone="a b"), InvalidArgument, "leader_zone must be"),
         (SetCluster(leader_zone="eu"), Conflict, "eu"),
+        (SetCluster(groups=0), InvalidArgument, "groups must be"),
+        (SetCluster(pause_ms=4001), InvalidArgument, "pause_ms must be"),
         (RemoveNode(1), Conflict, "node"),
         (RemoveNode(9), NotFound, "9"),
         (CreateJoinToken(JOIN_TTL_MS_MIN - 1), InvalidArgument, "ttl_ms must be between"),
@@ -121,7 +123,7 @@ async def test_shape_is_shown_without_a_controller(level, leads, settled):
 def test_expired_join_tokens_are_not_listed():
     tokens = (JoinTokenInfo("old", 5), JoinTokenInfo("new", 6), JoinTokenInfo("lasting", None))
     view = ControllerView(LAYOUT, 7, 5, (1,), (), {}, (), True, join_tokens=tokens)
-    assert [each.id for each in shape.describe(view, meta_of(), {}, 5).join_tokens] == ["new", "lasting"]
+    assert [each.id for each in shape.describe(view, "c1", {}, 5).join_tokens] == ["new", "lasting"]
 
 
 async def test_zones_and_their_warnings_are_shown_without_a_controller():
