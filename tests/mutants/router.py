@@ -8,7 +8,8 @@ import msgspec
 
 from holdfast.protocol.errors import Code, Moved
 from holdfast.protocol.frames import Event, decode_answers, decode_events
-from holdfast.protocol.messages import GroupRole, Refusal
+from holdfast.protocol.limits import SLOTS
+from holdfast.protocol.messages import GroupRole, Refusal, SlotTable
 from holdfast.protocol.names import slot_of
 from holdfast_router import process
 from holdfast_router.dispatch.group import Breaker, GroupDispatch, ResendBudget
@@ -167,6 +168,11 @@ def _checks_owners(self: RequestChecker, tenant: int, kinds: bytes, names: list[
     return _SLOTS(self, tenant, kinds, names)
 
 
+def _sends_no_roles(self: process.Router, table: SlotTable) -> None:
+    self._owners = set(range(SLOTS + 1))
+    _FOLLOW_TABLE(self, table)
+
+
 def _of_nobody(body: bytes) -> list[Event]:
     return [msgspec.structs.replace(event, tenant=0) for event in decode_events(body)]
 
@@ -180,6 +186,7 @@ def _learns_every_claim(
 
 
 _SLOTS = RequestChecker._slots
+_FOLLOW_TABLE = process.Router._follow_table
 
 
 MUTANTS = (
@@ -264,6 +271,10 @@ MUTANTS = (
     Mutant(
         "a name that has moved fails its whole batch", Promise.FULL_TIME,
         patch(RequestChecker, "_slots", _checks_owners), (_REQUEST_CHECKER,),
+    ),
+    Mutant(
+        "an SDK is not told the level of a new group", Promise.FREE,
+        patch(process.Router, "_follow_table", _sends_no_roles), (Selection(("tests/router/test_moves.py",)),),
     ),
     Mutant(
         "a write hidden among reads", Promise.FRESH_READS,

@@ -7,13 +7,25 @@ import os
 import pytest
 
 from holdfast.errors import OutcomeUnknown
-from holdfast.protocol.administration import BreakLock, ListSessions, ListUsage, ShowHistory
+from holdfast.protocol.administration import BreakLock, ListSessions, ListUsage, ShowHistory, UpgradeCluster
 from holdfast.protocol.cluster import SetCluster, ShowCluster
 from holdfast.protocol.levels import NEWEST
-from holdfast.protocol.messages import Msg, decode_roles, decode_table
-from holdfast_router.dispatch.groups import owners_of
-from holdfast_router.operations.requests import Acquire, Check, CreateSession, KeepSession, Release
+from holdfast.protocol.limits import SLOTS
+from holdfast.protocol.messages import MetaDelta, Msg, SlotTable, decode_roles
+from holdfast_router.operations import requests
+from holdfast_router.operations.requests import Acquire, Check, CreateSession, EndSession, KeepSession, Release
 from tests.router.routers import Node
+from tests.support.polling import until
+
+
+async def test_table_with_a_new_group_is_followed_by_its_role(router, monkeypatch):
+    sent, both = [], router.directory.record.table.groups
+    monkeypatch.setattr(router._listener, "broadcast", lambda *message: sent.append(message))
+    for table_version, groups in enumerate([b"\1\0" * SLOTS, both, both], 2):
+        version = router.directory.record.version
+        router._on_meta(MetaDelta(version, version + 1, table=SlotTable(table_version, groups)))
+    assert [kind for kind, _ in sent] == [Msg.TABLE, Msg.TABLE, Msg.ROLES, Msg.TABLE]
+    assert [(role.group, role.level) for role in decode_roles(sent[2][1])] == [(2, NEWEST)]
 
 
 async def test_break_follows_a_name_that_has_moved_but_its_retry_does_not(node, router, monkeypatch):
@@ -32,8 +44,8 @@ async def test_break_follows_a_name_that_has_moved_but_its_retry_does_not(node, 
 
 @pytest.fixture
 async def own(tmp_path):
-    """A node with one lock group, and its router."""
-    node = Node(tmp_path / "cluster", 1)
+    """A node with one lock group at level 4, and its router."""
+    node = Node(tmp_path / "cluster", 1, level=4)
     router = await node.router()
     yield node, router
     await router.close()
@@ -41,14 +53,12 @@ async def own(tmp_path):
 
 
 @pytest.mark.long
-async def test_sessions_history_and_usage_outlast_added_and_drained_groups(own, monkeypatch):
+async def test_sessions_history_and_usage_outlast_added_and_drained_groups(own):
     node, router = own
-    names, sent = [f"name/{number}" for number in range(20)], []
-    broadcast = router._listener.broadcast
-    monkeypatch.setattr(router._listener, "broadcast", lambda *message: (sent.append(message), broadcast(*message)))
+    names = [f"name/{number}" for number in range(20)]
 
-    def call(operation, request, key=""):
-        return getattr(router.operations, operation)(node.caller(router, key), request)
+    def call(operation, request, key="", request_id=b""):
+        return getattr(router.operations, operation)(node.caller(router, key, request_id), request)
 
     async def use_every_name_with(groups):
         shown = await call("administer", SetCluster(groups=groups), node.operator_key)
@@ -57,20 +67,28 @@ async def test_sessions_history_and_usage_outlast_added_and_drained_groups(own, 
                 await asyncio.sleep(0.05)
                 shown = await call("administer", ShowCluster(), node.operator_key)
         assert all(group.slots == group.wanted_slots for group in shown.groups)
-        grants = [await call("acquire", Acquire(name=name, session=session.session)) for name in names]
-        kept = await call("keep_session", KeepSession(session=session.session))
-        assert {lock.name for lock in kept.locks} == set(names)
+        owners = zip(names, itertools.cycle(sessions))
+        grants = [await call("acquire", Acquire(name=name, session=session)) for name, session in owners]
+        for at, session in enumerate(sessions):
+            kept = await call("keep_session", KeepSession(session=session))
+            assert {lock.name for lock in kept.locks} == set(names[at::2])
         for grant in grants:
             await call("release", Release(lock_id=grant.lock_id))
         return [grant.token for grant in grants]
 
-    session = await call("create_session", CreateSession(ttl_ms=600_000))
+    async def new_session():
+        return (await call("create_session", CreateSession(ttl_ms=600_000), request_id=os.urandom(16))).session
+
+    sessions = [await new_session()]
+    await call("administer", UpgradeCluster(), node.operator_key)
+    await until(lambda: all(role.level == NEWEST for role in router._groups.roles()), 20)
+    sessions.append(await new_session())
     rounds = [await use_every_name_with(groups) for groups in (1, 2, 1)]
 
     for name, tokens in zip(names, zip(*rounds, strict=True), strict=True):
         assert [hold.token for hold in (await call("administer", ShowHistory(name))).past] == [*reversed(tokens)]
     assert (await call("administer", ListUsage())).tenants[0].grants == 3 * len(names)
     assert {part.group for part in (await call("administer", ListSessions())).sessions} == {1, 2}
-    first = next(at for at, (kind, body) in enumerate(sent) if kind == Msg.TABLE and 2 in owners_of(decode_table(body)))
-    assert sent[first + 1][0] == Msg.ROLES
-    assert [(role.group, role.level) for role in decode_roles(sent[first + 1][1])] == [(2, NEWEST)]
+    for session in sessions:
+        await call("end_session", EndSession(session=session))
+    assert not (await call("list_sessions", requests.ListSessions())).sessions
