@@ -221,12 +221,13 @@ class QuotaShares:
         return not self._unreported[group] and not any(self._is_starving(tenant, [group]) for tenant in pending)
 
     def _is_starving(self, tenant: int, groups: Collection[int]) -> bool:
-        """Return whether one of these groups has less than a quarter of an even share of the tenant's unused quota."""
+        """Return whether one of these groups has less than three quarters of its ideal share of a resource."""
         shares = self._shares[tenant]
         for resource, total in enumerate(_totals(self._quotas[tenant])) if groups else ():
             users = self._users(shares, resource)
-            unused = total - sum(share.used[resource] + share.wanted[resource] for share in users)
-            if any(4 * shares[group].target[resource] < unused // len(users) for group in groups):
+            short = [_is_short(share, resource) for share in users]
+            ideal = dict(zip(users, _ideal(users, resource, total, short), strict=True))
+            if any(4 * shares[group].target[resource] < 3 * ideal[shares[group]] for group in groups):
                 return True
         return False
 
