@@ -48,6 +48,8 @@ class ModelCluster:
 
     def reports(self):
         up = self.up
+        for added in self.layout.groups[len(self.groups) :]:
+            self.groups.append(Group(VoterList(added.voters, added.index, 0), added.voters[0], set(added.voters)))
         return {
             node: NodeReport(
                 tuple(self._report(number, node) for number, group in enumerate(self.groups) if node in group.copies),
@@ -93,7 +95,7 @@ class ModelCluster:
     def _store(self, node, layout):
         if node not in self.down and (node not in self.synced or layout.version > self.synced[node].version):
             self.synced[node] = layout
-            for number, group in enumerate(self.groups):
+            for number, group in enumerate(self.groups[: len(layout.groups)]):
                 if not layout.group(number).includes(node):
                     assert node not in group.config.voters, f"node {node} deletes a voter of group {number}"
                     group.copies.discard(node)

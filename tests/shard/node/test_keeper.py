@@ -6,7 +6,8 @@ import random
 import pytest
 from msgspec.structs import replace
 
-from holdfast.protocol.layout import GroupLayout, genesis_layout
+from holdfast.protocol.layout import GroupLayout, Origin, genesis_layout
+from holdfast.protocol.levels import NEWEST, STAMP_MIN
 from holdfast.servers.address_book import Addresses
 from holdfast_shard.formation import fill_directory, new_formation
 from holdfast_shard.node import members
@@ -66,6 +67,35 @@ async def test_replicas_follow_the_layout_also_after_a_restart(machine):
         assert machine.node.executor.report().layout_version == 4
         assert [group["group"] for group in machine.node.status([])["groups"]] == [1]
         await machine.restart()
+
+
+def with_added_group(version, voters, identity=FORMATION.nodes[0].identity):
+    """Return a layout with group 3, which nodes 1 and 2 have founded."""
+    added = GroupLayout(3, voters, 2, origin=Origin({1: identity, 2: "other"}, 4, NEWEST, STAMP_MIN))
+    return replace(layout(version), groups=(*layout(version).groups, added))
+
+
+async def test_founder_starts_an_added_group_also_after_a_restart_without_the_layout(machine):
+    await machine.learn(with_added_group(4, (1, 2)))
+    for _ in range(2):
+        replica, state = machine.node.engine.host.replicas[3], machine.node.engine.machines[3]
+        assert (replica.may_vote, replica.voters, replica.config_index) == (True, (1, 2), 2)
+        assert (state.stamp, state.counts()["slots"]) == (STAMP_MIN, 0)
+        machine.disk.write_atomic(MEMBERS_FILE, b"")
+        await machine.restart()
+
+
+async def test_founder_never_starts_a_group_a_second_time(machine):
+    await machine.learn(with_added_group(4, (1, 2)))
+    await machine.learn(with_added_group(5, (2,)))
+    await machine.restart()
+    await machine.learn(with_added_group(6, (1, 2)))
+    assert machine.replicas == {3: False}
+
+
+async def test_replacement_of_a_founder_waits_for_a_snapshot(machine):
+    await machine.learn(with_added_group(4, (1, 2), identity="lost disk"))
+    assert machine.replicas == {3: False}
 
 
 async def test_deleted_replica_never_returns_to_the_genesis(machine):

@@ -51,6 +51,29 @@ def test_new_nodes_get_their_share_with_the_fewest_copies():
     assert {each.state for each in cluster.layout.nodes} == {"active"}
 
 
+def test_added_groups_start_on_the_nodes_with_the_fewest():
+    cluster = ModelCluster(6, (1, 2, 3, 4, 5), THREE, (4, 5, 6))
+    cluster.meta.make(SetCluster(groups=MOVES_MAX + 4))
+    assert cluster.run() == {}
+    assert loads(cluster) == dict.fromkeys(range(1, 7), 10)
+    assert not any(group.history for group in cluster.groups)
+
+
+def test_group_is_added_only_with_all_its_replicas():
+    cluster = three_nodes()
+    cluster.down.add(3)
+    cluster.meta.make(SetCluster(groups=4))
+    assert (cluster.run(), len(cluster.groups)) == ({3: "node_down"}, 3)
+    assert cluster.plan().waiting[0].detail == "group 3 needs 3 nodes to be added, but node 3 does not respond"
+
+
+def test_drained_groups_do_not_count_for_evenness():
+    cluster = ModelCluster(2, (1,), (1,), (1,), (2,), (2,))
+    cluster.meta.make(SetCluster(groups=2))
+    assert cluster.run() == {}
+    assert (sorted(cluster.voters[1:3]), cluster.voters[3:]) == ([(1,), (2,)], [(2,), (2,)])
+
+
 def test_limited_number_of_groups_moves_at_once():
     cluster = three_nodes(groups=4 * MOVES_MAX, joining=1)
     for _ in range(3):

@@ -76,6 +76,11 @@ def test_groups_of_a_slow_node_stay_in_the_leader_zone_if_they_can(preferred, ta
     assert [each.target for each in choose_steps(reports, History(), preferred=preferred).transfers] == targets
 
 
+def test_drained_groups_do_not_count_for_balance():
+    steps = choose_steps(reports_of([1, 1, 1, 2, 2, 3, 3]), History(), drained=range(3, 7))
+    assert [(each.group, each.source) for each in steps.transfers] == [(2, 1)]
+
+
 def test_group_whose_voters_are_changing_does_not_move_for_balance():
     steps = choose_steps(reports_of([1, 1, 1]), History(), changing={0, 2})
     assert [each.group for each in steps.transfers] == [1]

@@ -1,0 +1,68 @@
+"""Seeded bugs of adding groups, and of the meta group's and the controller's parts in moving slots."""
+
+from __future__ import annotations
+
+from holdfast_shard.machine import meta
+from holdfast_shard.machine.move_records import MoveStatus
+from holdfast_shard.machine.quota_shares import QuotaShares
+from holdfast_shard.machine.slot_moves import MoveEnd
+from holdfast_shard.node import moves, slot_planning
+from holdfast_shard.node.keeper import ReplicaKeeper
+
+from .mutant import Apply, Mutant, Promise, Selection, patch
+
+_MACHINE = Selection(("tests/shard/machine/test_added_groups.py",))
+_MOVER = Selection(("tests/shard/node/test_slot_mover.py",))
+_KEEPER = Selection(("tests/shard/node/test_keeper.py",))
+
+
+def _ends_before_the_import(move, layout, source, target):
+    step = slot_planning.next_step(move, layout, source, target)
+    return MoveEnd(move.number, source.last.slots) if step == "import" else step
+
+
+def _ends_with_all_slots(move, layout, source, target):
+    step = slot_planning.next_step(move, layout, source, target)
+    return MoveEnd(move.number, move.slots, step.held) if isinstance(step, MoveEnd) else step
+
+
+def _exports_without_a_target(move, layout, source, target):
+    return slot_planning.next_step(move, layout, source, target or MoveStatus())
+
+
+def _ignores_the_tombstone(self, group):
+    return group.origin if group.origin and group.origin.founders.get(self._node) == self.identity else None
+
+
+def _ignores_the_identity(self, group):
+    return group.origin if self._engine.journal.stored(group.group).tombstone is None else None
+
+
+def _mutant(name: str, breaks: Promise, apply: Apply, catcher: Selection) -> Mutant:
+    return Mutant(f"slots: {name}", breaks, apply, (catcher,))
+
+
+def _step(name: str, breaks: Promise, replacement: object) -> Mutant:
+    return _mutant(name, breaks, patch(moves, "next_step", replacement), _MOVER)
+
+
+def _founder(name: str, replacement: object) -> Mutant:
+    return _mutant(name, Promise.ELECTED, patch(ReplicaKeeper, "origin_to_start_from", replacement), _KEEPER)
+
+
+def _shares(name: str, method: str, result: object) -> Mutant:
+    return _mutant(name, Promise.FREE, patch(QuotaShares, method, lambda *_: result), _MACHINE)
+
+
+MUTANTS = (
+    _step("the table changes before the import", Promise.KEPT, _ends_before_the_import),
+    _step("the table changes for slots that stayed", Promise.ONE_HOLDER, _ends_with_all_slots),
+    _step("slots are exported to a group without a leader", Promise.FREE, _exports_without_a_target),
+    _mutant("a pinned slot is tried again at once", Promise.FREE, patch(moves, "RETRY_SLOT_S", 0.0), _MOVER),
+    _mutant("two moves are open at once", Promise.ONE_HOLDER, patch(meta, "may_begin", lambda *_: True), _MACHINE),
+    _founder("a deleted replica is founded again", _ignores_the_tombstone),
+    _founder("a replaced disk founds a group again", _ignores_the_identity),
+    _shares("a new group gets a share only after a refusal", "_is_starving", result=False),
+    _shares("a new group gets slots before its shares", "is_supplied", result=True),
+    _shares("the share of moved marks stays behind", "shift", result=None),
+)
