@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 import os
 import ssl
@@ -86,6 +87,21 @@ async def test_cluster_whose_only_node_has_joined_over_tls_is_backed_up_and_rest
                 await client.gate("gate-7", 4)
     finally:
         servers.stop()
+
+
+@pytest.mark.long
+@pytest.mark.timeout(180)
+async def test_backups_during_and_after_a_change_of_groups_have_every_mark(tmp_path: Path) -> None:
+    with LocalCluster(tmp_path / "data", shape=Shape(1, 1, 1)) as cluster:
+        async with holdfast.connect(cluster.url, cluster.api_key) as client, cluster.admin() as admin:
+            await asyncio.gather(*(client.gate(f"gate-{at}", 5) for at in range(200)))
+            await admin.set_cluster(groups=3)
+            during = await asyncio.to_thread(back_up, tmp_path / "during", **cluster.environment)
+            assert (await admin.wait_until_settled(timeout=120)).settled, "the hold on moves has lapsed"
+        after = back_up(tmp_path / "after", **cluster.environment)
+    offline = back_up(tmp_path / "offline", "--data", str(tmp_path / "data" / "node-1"))
+    assert [(each["marks"], each["slots_missing"]) for each in (during, after, offline)] == [(200, 0)] * 3
+    assert after["groups"] == offline["groups"] == 3
 
 
 @pytest.mark.long
