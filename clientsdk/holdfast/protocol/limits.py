@@ -203,9 +203,11 @@ MOVE_PAUSE_MS_MAX: Final = 4000
 MOVE_BYTES_MAX: Final = 1 << 20
 """The largest encoded state of the slots in one move. It always fits in a group request."""
 MOVE_ROWS_MAX: Final = 4000
-"""The most lock names and request ids in the slots of one move, unless a single slot has more."""
-MOVE_SLOT_ROWS_MAX: Final = 65_536
-"""The most lock names and request ids with which a slot is examined for a move. More rarely fit in its bytes."""
+"""The most rows in one move, unless a single slot has more. A row is a mark, or a name in use that has no mark."""
+MOVE_SLOT_ROWS_MAX: Final = 10_000
+"""The most rows with which a slot can move. This keeps its export and its import well below an election timeout."""
+MOVE_REQUEST_IDS_PER_ROW: Final = 4
+"""The number of request ids that count as one row."""
 
 TOKEN_MAX: Final = (1 << 53) - 1
 """The largest token. It fits in a JSON number and in an SQL BIGINT."""

@@ -94,15 +94,30 @@ class Moves:
         stayed: dict[int, Obstacle] = {}
         rows_left = limits.MOVE_ROWS_MAX
         for slot in slots:
-            size = sum(map(len, lock_table.tables[slot].values())) + len(lock_table.request_index.get(slot, ()))
+            room = max(rows_left, 0) if candidates else limits.MOVE_SLOT_ROWS_MAX
+            size = self._count_rows(slot, room)
             if size > limits.MOVE_SLOT_ROWS_MAX:
                 stayed[slot] = "too_large"
-            elif candidates and size > max(rows_left, 0):
+            elif size > room:
                 stayed[slot] = "no_room"
             else:
                 candidates.append(slot)
                 rows_left -= size
         return candidates, stayed
+
+    def _count_rows(self, slot: int, room: int) -> int:
+        """Return the rows that moving a slot would handle. The result may be too low if it exceeds ``room``.
+
+        Expired request ids do not count, because they can remain for ever and no operator can remove them.
+        """
+        lock_table = self._lock_table
+        tables = lock_table.tables[slot].values()
+        if (names := sum(map(len, tables))) > room:
+            return names
+        rows = sum(len(lock.marks or ()) or 1 for table in tables for lock in table.values())
+        requests = lock_table.request_index.get(slot, {}).values()
+        live = sum(not past.has_expired(lock_table.clock) for past in requests)
+        return rows + live // limits.MOVE_REQUEST_IDS_PER_ROW
 
     def _locks(self, slot: int) -> Iterator[Lock]:
         """Yield the rows of a slot in an order that depends only on the state."""

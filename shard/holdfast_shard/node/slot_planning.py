@@ -9,7 +9,7 @@ from typing import Final, Literal
 
 from holdfast.protocol.cluster import Waiting
 from holdfast.protocol.layout import Layout
-from holdfast.protocol.limits import MOVE_SLOTS_MAX
+from holdfast.protocol.limits import MOVE_BYTES_MAX, MOVE_SLOT_ROWS_MAX, MOVE_SLOTS_MAX
 
 from ..formation import place_slots
 from ..machine.move_records import ExportSlots, MoveStatus, Obstacle, PauseSlots
@@ -149,4 +149,5 @@ class SlotPlan:
             return Waiting(group, "catching_up", need)
         if "pinned" in reasons:
             return Waiting(group, "pinned", f"{need}, but locks are held or awaited there; it retries every minute")
-        return Waiting(group, "too_large", f"{need}, but the marks of each exceed 1 MiB: remove some of them")
+        limit = f"{MOVE_SLOT_ROWS_MAX:,} marks and locks, or {MOVE_BYTES_MAX >> 20} MiB of them"
+        return Waiting(group, "too_large", f"{need}, but each has more than {limit}: remove some")

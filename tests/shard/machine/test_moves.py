@@ -401,6 +401,24 @@ def test_single_slot_may_exceed_the_rows_of_a_move_but_not_those_of_a_slot(a, mo
     assert a.export().stayed == stayed
 
 
+def test_each_mark_of_a_name_counts_as_a_row(a, monkeypatch) -> None:
+    monkeypatch.setattr(limits, "MOVE_SLOT_ROWS_MAX", 2)
+    for kind in MarkKind:
+        a.one.mark(NAME, kind)
+    assert a.export().stayed == {SLOT: "too_large"}
+
+
+def test_request_ids_keep_a_slot_only_until_they_expire(a, monkeypatch) -> None:
+    monkeypatch.setattr(limits, "MOVE_SLOT_ROWS_MAX", 2)
+    a.one.acquire("{u}", ttl=2 * limits.REQUEST_ID_MS)  # The client stays, and with it the expired records.
+    for at in range(3 * limits.MOVE_REQUEST_IDS_PER_ROW):
+        a.one.release(NAME, a.one.acquire(NAME, request=bytes([at]) * 16).token)
+    assert a.export(1).stayed == {SLOT: "too_large"}
+    a.pass_time(limits.REQUEST_ID_MS)
+    assert a.machine._lock_table.request_index[SLOT]
+    assert a.export(2).slots == (SLOT,)
+
+
 def test_snapshot_in_progress_shows_the_state_before_the_export_and_the_import(a, b) -> None:
     a.one.mark(NAME, MarkKind.OFFER)
     for group in (a, b):
