@@ -152,11 +152,11 @@ class Controller:
         if connection is None or connection.closed or connection.paused:
             return None
         number = self._request = self._request % 0xFFFFFFFF + 1
-        reply = self._replies[number] = self._loop.create_future()
+        self._replies[number] = self._loop.create_future()
         connection.send(Msg.MOVE, 0, number, encode(request))
         try:
             async with asyncio.timeout(REPORT_KEPT_S):
-                return await reply
+                return await self._replies[number]
         except TimeoutError:
             return None
         finally:
