@@ -148,7 +148,7 @@ mutants: .venv/installed  ## Inject each seeded bug and report which test catche
 	$(BIN)/python -m tests.mutants
 
 extent: .venv/load-installed $(BUILD)  ## Measure how the cluster scales with the number of locks, waiters, sessions and groups
-	for what in names waiters sessions expiring agent reuse rows million locks growth sharding groups "groups --levels 16 --nodes 6"; do $(COMPILED) $(BIN)/python -m loadtests.scale $$what || exit 1; done
+	for what in names waiters sessions expiring agent reuse rows million locks growth sharding groups "groups --levels 16 --nodes 6" nodes; do $(COMPILED) $(BIN)/python -m loadtests.scale $$what || exit 1; done
 
 recipes: .venv/load-installed $(BUILD)  ## Check and benchmark the recipes on real clusters (takes 25 minutes; needs libfaketime and PostgreSQL)
 	for what in tree leader claims all once; do $(COMPILED) $(BIN)/python -m loadtests.recipes $$what || exit 1; done

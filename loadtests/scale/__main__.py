@@ -1,4 +1,4 @@
-"""Measure how a local cluster scales. Prints a summary line to standard error, and JSON to standard output.
+"""Measure how a local cluster scales. Prints a summary to standard error, and JSON to standard output.
 
 Run nothing else on the machine. The compared variants take turns, but other load still distorts the results.
 """
@@ -21,6 +21,7 @@ from .expiring import expiring
 from .growth import growth
 from .million import million
 from .names import names
+from .nodes import by_nodes
 from .reuse import reuse
 from .rows import memory
 from .sessions import sessions
@@ -45,9 +46,10 @@ OPTION_HELP = {
     "names": "the usual number of names to list and watch",
     "set_size": "the usual number of names in lock_all",
     "tenants": "the usual number of tenants",
-    "groups": "the usual number of groups",
+    "groups": "the number of groups; for growth, the usual one",
     "few_groups": "the smaller number of groups",
     "many_groups": "the larger number of groups",
+    "even": "longest wait for even leaders, in seconds",
     "pairs": "number of pairs of turns for each load",
 }
 
@@ -55,7 +57,7 @@ OPTION_HELP = {
 class Figures(Protocol):
     @property
     def line(self) -> str:
-        """A one-line summary of the results."""
+        """A short summary of the results."""
 
 
 def parse_options(words: Sequence[str] | None) -> argparse.Namespace:
@@ -111,6 +113,8 @@ def parse_options(words: Sequence[str] | None) -> argparse.Namespace:
     groups.add_argument(
         "--levels", type=int, nargs="+", default=[2, 4, 8, 16], help="numbers of groups, each with 64 callers"
     )
+    nodes = what("nodes", "measure each node's share of the work while nodes join", groups=24, seconds=20.0, even=150.0)
+    nodes.add_argument("--levels", type=int, nargs="+", default=[3, 6, 12], help="numbers of nodes, at least 3")
     return parser.parse_args(words)
 
 
@@ -123,6 +127,8 @@ def measured(options: argparse.Namespace) -> Figures:
         return sharding(options.few_groups, options.many_groups, options.pairs)
     if options.what == "groups":
         return by_groups(options.levels, options.repetitions, options.seconds, options.idle, options.nodes)
+    if options.what == "nodes":
+        return uvloop.run(by_nodes(sorted(options.levels), options.groups, options.seconds, options.even))
     with LocalCluster() as cluster:
         return IN_ONE_CLUSTER[options.what](cluster, options)
 

@@ -184,3 +184,11 @@ def test_invalid_scale_arguments_exit_with_usage(words: str, capsys: pytest.Capt
         scale.parse_options(words.split())
     assert ended.value.code == 2
     assert "python -m loadtests.scale" in capsys.readouterr().err
+
+
+@pytest.mark.timeout(300)
+def test_cpu_is_measured_for_each_node_as_nodes_join(capsys: pytest.CaptureFixture[str]) -> None:
+    scale.main(["nodes", "--levels", "3", "4", "--groups", "4", "--seconds", "0.2", "--even", "0"])
+    levels = json.loads(capsys.readouterr().out)["levels"]
+    assert [len(level["cpu_us"]) for level in levels] == [3, 4]
+    assert all(level["operations_per_s"] > 0 and level["operations_per_entry"] > 1 for level in levels)

@@ -1,0 +1,129 @@
+"""Measure how the work of a fixed load spreads over the nodes while nodes join one cluster.
+
+The client acquires many names at once and then releases them. The size of these waves is fixed, so that the log entries
+have about the same size however many nodes share the machine's cores.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import math
+import statistics
+import time
+from collections import Counter
+
+import msgspec
+
+import holdfast
+from holdfast.admin import Admin
+from holdfast.bench.work import OPERATIONS_PER_CYCLE
+from holdfast.cluster import LocalCluster, Shape
+from loadtests.capacity import Plan
+from loadtests.harness.cpu import CpuMeter
+
+NAMES_PER_GROUP = 100
+"""The names of one wave in each group. The capacity model assumes log entries of this size."""
+TIMEOUT_S = 300.0
+LOOK_S = 0.5
+MILLION = 1e6
+
+
+class Level(msgspec.Struct, frozen=True):
+    nodes: int
+    leaders: list[int]
+    """The number of lock groups that each node leads."""
+    cpu_us: list[float]
+    """The CPU time of each node beyond its idle use, divided by the operations of the whole cluster."""
+    operations_per_s: int
+    operations_per_entry: float
+    idle_cores: float
+    """The cores that one idle node uses."""
+
+    @property
+    def nodes_for_a_million(self) -> int:
+        """The node processes for a million operations per second, if each costs as much as the busiest one here."""
+        return math.ceil(max(self.cpu_us) * self.nodes / Plan().busy)
+
+    @property
+    def row(self) -> str:
+        total, busiest = sum(self.cpu_us), max(self.cpu_us)
+        return (
+            f"| {self.nodes} | {total / self.nodes:.2f} | {busiest:.2f} | {100 * busiest / total:.1f} % | {total:.1f} "
+            f"| {self.operations_per_s:,} | {self.operations_per_entry:.0f} | {100 * self.idle_cores:.1f} % "
+            f"| {self.nodes_for_a_million} |"
+        )
+
+
+class Spreading(msgspec.Struct, frozen=True):
+    groups: int
+    levels: list[Level]
+
+    @property
+    def line(self) -> str:
+        heading = (
+            "| nodes | mean node, µs | busiest node, µs | its share | all nodes, µs | operations/s "
+            "| operations per entry | idle node, of a core | nodes for a million operations/s |"
+        )
+        return "\n".join([heading, "|" + "---:|" * 9, *(level.row for level in self.levels)])
+
+
+async def leaders_once_even(admin: Admin, limit_s: float) -> list[int]:
+    """Wait for the wanted replicas, and up to ``limit_s`` for even leaders. Return the lock groups led per node."""
+    deadline = time.monotonic() + limit_s
+    while True:
+        state = await admin.wait_until_settled(TIMEOUT_S)
+        if not state.settled:
+            raise TimeoutError(f"the cluster has not settled: {state.waiting}")
+        leads = [node.leads for node in state.nodes]
+        if max(leads) - min(leads) <= 1 or time.monotonic() >= deadline:
+            led = Counter(group.leader for group in state.groups[1:])
+            return [led[node.node] for node in state.nodes]
+        await asyncio.sleep(LOOK_S)
+
+
+async def run_waves(client: holdfast.Client, size: int, seconds: float) -> int:
+    """Acquire and release ``size`` new names at a time, and return the number of operations."""
+    names, deadline = map(f"wave/{time.monotonic_ns():x}/{{}}".format, itertools.count()), time.monotonic() + seconds
+    operations = 0
+    while not operations or time.monotonic() < deadline:
+        locks = await asyncio.gather(*(client.lock(next(names), ttl=60).acquire() for _ in range(size)))
+        await asyncio.gather(*(lock.release() for lock in locks))
+        operations += OPERATIONS_PER_CYCLE * size
+    return operations
+
+
+def entries_of(cluster: LocalCluster) -> int:
+    """Return the sum of the lock groups' commit indexes."""
+    replicas = [each for node in cluster.status(TIMEOUT_S).nodes for each in node.groups if each.group]
+    return sum({each.group: each.commit for each in sorted(replicas, key=lambda each: each.commit)}.values())
+
+
+def meters_of(cluster: LocalCluster) -> list[CpuMeter]:
+    return [CpuMeter([node.pid]) for node in cluster.nodes.values()]
+
+
+async def measure(cluster: LocalCluster, client: holdfast.Client, leaders: list[int], seconds: float) -> Level:
+    size = NAMES_PER_GROUP * cluster.shape.groups
+    await run_waves(client, size, seconds / 4)  # to warm up
+    entries, meters, began = entries_of(cluster), meters_of(cluster), time.monotonic()
+    operations = await run_waves(client, size, seconds)
+    rate, busy = operations / (time.monotonic() - began), [meter.cores() for meter in meters]
+    per_entry, meters = operations / (entries_of(cluster) - entries), meters_of(cluster)
+    await asyncio.sleep(seconds / 2)
+    idle = [meter.cores() for meter in meters]
+    cpu_us = [round(MILLION * (cores - base) / rate, 3) for cores, base in zip(busy, idle, strict=True)]
+    return Level(len(leaders), leaders, cpu_us, round(rate), round(per_entry, 1), round(statistics.mean(idle), 4))
+
+
+async def by_nodes(levels: list[int], groups: int, seconds: float, even_s: float) -> Spreading:
+    """Form a cluster with the first number of nodes in ``levels``, and let nodes join it for each of the others."""
+    done = []
+    with LocalCluster(shape=Shape(levels[0], groups, 3)) as cluster:
+        async with cluster.admin() as admin, holdfast.connect(cluster.url, cluster.api_key) as client:
+            token = (await admin.create_join_token()).token
+            for level in levels:
+                while len(cluster.nodes) < level:
+                    await asyncio.to_thread(cluster.add_node, token, timeout_s=TIMEOUT_S)
+                done.append(await measure(cluster, client, await leaders_once_even(admin, even_s), seconds))
+    return Spreading(groups, done)
