@@ -1,1 +1,1 @@
-"""Change the nodes and replicas of a cluster under load. Run it with ``python -m loadtests.elastic``."""
+"""Change the nodes, replicas and groups of a cluster under load. Run it with ``python -m loadtests.elastic``."""

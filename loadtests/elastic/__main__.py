@@ -1,8 +1,9 @@
-"""Change the nodes and replicas of a cluster under load, and kill nodes at each step of such a change.
+"""Change the nodes, replicas and groups of a cluster under load, and kill nodes at each step of such a change.
 
 An SDK, an agent and the HTTP API run lock cycles throughout. Meanwhile, an SDK holds locks and waits for work, and an
-HTTP session holds locks. The exit code is 1 if a call fails, a lock is lost, a token does not rise, the cluster does
-not settle, replicas differ, or the p99 of a cycle during a planned change is not under three times its usual value.
+HTTP session holds locks. The exit code is 1 if a call fails, a lock or an offer is lost, a token does not rise, the
+cluster does not settle, or replicas differ. It is also 1 unless the p99 of a cycle during a planned change is under
+three times its usual value, apart from names in a moving slot.
 """
 
 from __future__ import annotations
@@ -23,6 +24,7 @@ from loadtests.harness.mixed_load import Load, connected, mixed_load, parse_with
 from loadtests.harness.tables import numbers, table_of
 
 from .cases import CASES, Case
+from .moves import Moves
 from .stage import TIMEOUT_S, Change, Cluster, Stage
 
 RATIO_MAX = 3.0
@@ -30,24 +32,29 @@ OFFERS_PER_CALL = 1000
 PROBLEMS_SHOWN = 10
 
 
-async def fill(client: holdfast.Client, marks: int) -> None:
-    """Store ``marks`` offers, so that a new replica has state to copy."""
-    for start in range(0, marks, OFFERS_PER_CALL):
-        await client.offer(*(f"orders/{at}" for at in range(start, min(start + OFFERS_PER_CALL, marks))))
+async def offer_all(client: holdfast.Client, marks: int) -> int:
+    """Store ``marks`` offers, so that a change has state to copy. Return how many of them were missing."""
+    names = [f"orders/{number}" for number in range(marks)]
+    return sum([await client.offer(*names[at : at + OFFERS_PER_CALL]) for at in range(0, marks, OFFERS_PER_CALL)])
 
 
-def add_rows(table: Table, load: Load, usual: Change, changes: list[Change]) -> list[str]:
+def add_rows(table: Table, load: Load, moves: Moves, usual: Change, changes: list[Change]) -> list[str]:
     """Add a row for each change to the table. Return a problem for each planned change that missed the target."""
 
-    def times_ms(change: Change) -> list[float]:
-        seconds = max(change.seconds, usual.seconds) if change.is_planned else change.seconds
-        return load.times_ms(change.began, change.began + seconds)
+    def times_ms(change: Change, *, moving: bool = False) -> list[float]:
+        end = change.began + (max(change.seconds, usual.seconds) if change.is_planned else change.seconds)
+        return sorted(
+            took_ms
+            for began, slot, took_ms in load.cycles
+            if change.began <= began < end and moves.overlap(slot, began, began + took_ms / 1000) == moving
+        )
 
     usual_ms, problems = p99(times_ms(usual)), []
     for change in changes:
-        times = times_ms(change)
+        times, moving = times_ms(change), times_ms(change, moving=True)
         figures = (f"{value:.1f}" for value in (change.seconds, usual_ms, p99(times), times[-1]))
-        table.add_row(change.title, f"{len(times):,}", *figures)
+        in_moving_slots = f"{len(moving)}, up to {moving[-1]:.1f} ms" if moving else ""
+        table.add_row(change.title, f"{len(times):,}", *figures, in_moving_slots)
         if change.is_planned and p99(times) >= RATIO_MAX * usual_ms:
             problems.append(f"{change.title}: the p99 is {p99(times) / usual_ms:.1f} times its usual value")
     return problems
@@ -60,14 +67,17 @@ def p99(times: list[float]) -> float:
 async def measure(case: Case, cluster: Cluster, agent_url: str, options: argparse.Namespace, table: Table) -> list[str]:
     async with cluster.admin() as admin, connected(cluster, agent_url) as clients:
         stage = Stage(cluster, admin, options.seconds)
-        await fill(clients.holder, options.marks)
+        await offer_all(clients.holder, options.marks)
         await stage.settled()
         async with mixed_load(cluster, clients, options.rate) as load:
             usual = Change("usual", time.monotonic(), options.seconds, is_planned=True)
             await asyncio.sleep(options.seconds)
             await case.run(stage)
+        if lost := await offer_all(clients.holder, options.marks):
+            load.problems.append(f"{lost} offers were lost")
     diverged = (await asyncio.to_thread(cluster.status, TIMEOUT_S)).diverged()
-    return [*load.problems, *diverged, *add_rows(table, load, usual, stage.changes)]
+    moves = Moves(cluster.directory / "logs")
+    return [*load.problems, *diverged, *add_rows(table, load, moves, usual, stage.changes)]
 
 
 def run(case: Case, options: argparse.Namespace, table: Table) -> list[str]:
@@ -90,9 +100,9 @@ def main(arguments: list[str] | None = None) -> int:
         if not getattr(options, name) >= 1:
             parser.error(f"--{name} must be at least 1, got {getattr(options, name)}")
     table = table_of("Lock cycles during each change", ["change"])
-    numbers(table, ["cycles", "settled after, s", "usual p99, ms", "p99, ms", "slowest, ms"])
+    numbers(table, ["cycles", "settled after, s", "usual p99, ms", "p99, ms", "slowest, ms", "in moving slots"])
     problems = [f"{name}: {each}" for name in options.cases or CASES for each in run(CASES[name], options, table)]
-    Console(width=160).print(table)
+    Console(width=180).print(table)
     print(f"{len(problems)} problems")
     for problem in problems[:PROBLEMS_SHOWN]:
         print(problem, file=sys.stderr)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Coroutine
 from functools import partial
-from itertools import zip_longest
+from itertools import cycle, zip_longest
 from typing import Any, Literal, NamedTuple
 
 from holdfast.cluster import Shape
@@ -15,7 +15,10 @@ from holdfast_shard.machine import META_GROUP
 from .stage import TIMEOUT_S, Stage
 
 Victim = Literal["controller", "source", "target"]
-"""The meta group's leader, the leader of the group that changes, or the node that gains or loses its replica."""
+"""The meta group's leader, the leader of the group that changes, or the node that gains or loses its replica.
+
+In a move of slots, the source and the target are the leaders of the two groups.
+"""
 
 ADDING = (
     "wanting a replica",
@@ -27,12 +30,14 @@ ADDING = (
 )
 """The events that nodes log at the steps of adding a voter."""
 REMOVING = ("changing the voters", "recorded the voters", "deleted a replica")
+MOVING = ("moving slots", "paused slots", "exported slots", "imported slots", "moved slots")
 DOWN_S = 2.0
 """The time for which a killed node stays down. It is long enough for the others to elect new leaders."""
 
 
 class Step(NamedTuple):
-    group: int
+    group: int | None
+    """The group whose voters change, or None for a move of slots."""
     event: str
 
 
@@ -45,6 +50,12 @@ async def change_replicas(stage: Stage) -> None:
     for before, after in ((3, 5), (5, 3)):
         async with stage.change(f"{before} to {after} replicas"):
             await stage.admin.set_cluster(replicas=after)
+
+
+async def change_groups(stage: Stage) -> None:
+    for before, after in ((2, 8), (8, 4)):
+        async with stage.change(f"{before} to {after} groups"):
+            await stage.admin.set_cluster(groups=after)
 
 
 async def replace_dead_node(stage: Stage) -> None:
@@ -88,6 +99,15 @@ async def kill_in_meta_group(victim: Victim, stage: Stage) -> None:
         await kill_at(stage, "move a meta replica", remove, victim, Step(META_GROUP, event))
 
 
+async def kill_in_move(victim: Victim, stage: Stage) -> None:
+    """Drain and fill the third group in turn, until the victim has been killed at every step."""
+    # The load's long holds are in the first two groups, so they do not keep this one from draining.
+    await stage.admin.set_cluster(groups=3)
+    for event, groups in zip(MOVING, cycle((2, 3))):
+        request = partial(stage.admin.set_cluster, groups=groups)
+        await kill_at(stage, f"to {groups} groups", request, victim, Step(None, event))
+
+
 async def kill_at(
     stage: Stage, title: str, request: Callable[[], Coroutine[Any, Any, object]], victim: Victim, step: Step
 ) -> None:
@@ -107,9 +127,13 @@ async def kill_at(
 
 def node_of(victim: Victim, before: ClusterInfo, paused: int, record: dict[str, Any]) -> int:
     """Return the node that has the victim's role in the step that the node ``paused`` has logged as ``record``."""
-    group = before.groups[record["group"]]
-    if victim != "target":
-        return (group if victim == "source" else before.groups[META_GROUP]).leader
+    if victim == "controller":
+        return before.groups[META_GROUP].leader
+    if "move" in record:
+        return before.groups[int(record[victim])].leader
+    group = before.groups[int(record["group"])]
+    if victim == "source":
+        return group.leader
     changed = set(record.get("voters", group.voters)) ^ set(group.voters)
     return int(record.get("peer") or record.get("learner") or min(changed, default=paused))
 
@@ -119,9 +143,13 @@ CASES = {
     "grow": Case(Shape(nodes=3, groups=4), grow),
     "remove": Case(Shape(nodes=4, groups=4), remove_node),
     "replicas": Case(Shape(nodes=5, groups=4), change_replicas),
+    "groups": Case(Shape(nodes=3, groups=2), change_groups),
     "kill-controller": Case(Shape(nodes=5, groups=1), partial(kill_in_lock_group, "controller")),
     "kill-source": Case(Shape(nodes=5, groups=1), partial(kill_in_lock_group, "source")),
     "kill-target": Case(Shape(nodes=5, groups=1), partial(kill_in_lock_group, "target")),
     "kill-meta-leader": Case(Shape(nodes=3, groups=1), partial(kill_in_meta_group, "controller")),
     "kill-meta-target": Case(Shape(nodes=3, groups=1), partial(kill_in_meta_group, "target")),
+    "kill-move-controller": Case(Shape(nodes=5, groups=2), partial(kill_in_move, "controller")),
+    "kill-move-source": Case(Shape(nodes=5, groups=2), partial(kill_in_move, "source")),
+    "kill-move-target": Case(Shape(nodes=5, groups=2), partial(kill_in_move, "target")),
 }

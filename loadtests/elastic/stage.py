@@ -31,7 +31,7 @@ class Cluster(LocalCluster):
     def node_prefix(self, number: int) -> list[str]:
         return [sys.executable, str(PAUSING_NODE), str(self.directory)]
 
-    def pause_at(self, group: int, event: str) -> None:
+    def pause_at(self, group: int | None, event: str) -> None:
         (self.directory / "armed").write_text(f"{group} {event}")
 
     @asynccontextmanager
@@ -87,8 +87,11 @@ class Stage:
         return await asyncio.to_thread(self.cluster.add_node, token, replaces=replaces, timeout_s=TIMEOUT_S)
 
     async def settled(self) -> ClusterInfo:
-        """Wait until the cluster has settled, and check that every lock group has the wanted number of voters."""
+        """Wait until the cluster has settled, and check that every lock group has the wanted voters and slots."""
         state = await self.admin.wait_until_settled(TIMEOUT_S)
-        if not state.settled or any(len(each.voters) != state.wanted.replicas for each in state.groups[1:]):
+        groups, wanted = state.groups[1:], state.wanted
+        shares = [each.slots for each in groups if each.slots]
+        is_even = len(shares) == wanted.groups and max(shares) - min(shares) <= 1
+        if not (state.settled and is_even and all(len(each.voters) == wanted.replicas for each in groups)):
             raise CaseFailed(f"the cluster has not settled as wanted: {state}")
         return state

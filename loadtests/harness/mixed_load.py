@@ -17,15 +17,16 @@ from collections.abc import AsyncIterator, Collection, Iterator
 from contextlib import AsyncExitStack, asynccontextmanager, contextmanager
 from dataclasses import dataclass
 from pathlib import Path
+from typing import NamedTuple
 from urllib.parse import quote, urlsplit
 
 import holdfast
 from holdfast.cluster import LocalCluster
 from holdfast.locust import _sdk as sdk_client
 from holdfast.locust._http import HttpClient
-from holdfast.locust._results import LockClient, RequestFailed
+from holdfast.locust._results import Grant, LockClient, RequestFailed
 from holdfast.protocol.names import slot_of
-from holdfast_shard.formation import BUILT_IN_TENANT, read_formation
+from holdfast_shard.formation import BUILT_IN_TENANT, read_formation, unpack_slots
 
 HELD, TTL_S = 20, 10.0
 NAMES = 400
@@ -55,11 +56,16 @@ async def connected(cluster: LocalCluster, agent_url: str) -> AsyncIterator[Clie
         yield clients
 
 
+class Cycle(NamedTuple):
+    began: float
+    slot: int
+    took_ms: float
+
+
 class Load:
     def __init__(self, slots: bytes) -> None:
-        self._slots = slots
-        self.cycles: list[tuple[float, int, float]] = []
-        """The start time, the group and the milliseconds of each cycle."""
+        self._owners = unpack_slots(slots)
+        self.cycles: list[Cycle] = []
         self.problems: list[str] = []
         self.tokens: list[int] = []
         """The token of each cycle."""
@@ -85,26 +91,24 @@ class Load:
             await client.release(name, grant.token, grant.lock_id)
         except RequestFailed as error:
             self.problems.append(f"{name}: {error!r}")
-        at = 2 * slot_of(BUILT_IN_TENANT, name)
-        self.cycles.append(
-            (began, int.from_bytes(self._slots[at : at + 2], "little"), 1000 * (time.monotonic() - began))
-        )
+        self.cycles.append(Cycle(began, slot_of(BUILT_IN_TENANT, name), 1000 * (time.monotonic() - began)))
 
-    async def hold_in_session(self, client: HttpClient) -> None:
-        session = await client.open_session()
-        grants = [await client.acquire(f"session/{number}", session=session) for number in range(HELD)]
-        while not self.is_over:
+    async def hold_in_session(self, client: HttpClient, session: str, grants: list[Grant]) -> None:
+        for number in itertools.takewhile(lambda _: not self.is_over, itertools.count()):
             await keep_alive(client, session)
+            # New names reach the groups that were added after the session was opened.
+            brief = await client.acquire(f"session/brief/{number}", session=session)
+            await client.release(brief.name, brief.token, brief.lock_id)
             await asyncio.sleep(1.0)
         self.problems += [
             f"{each.name} was lost" for each in grants if not await client.check(each.name, each.token, each.lock_id)
         ]
         await client.end_session(session)
 
-    def times_ms(self, start: float, end: float, groups: Collection[int] | None = None) -> list[float]:
-        """Return the sorted times of the cycles that began in this period, in these groups or in all."""
-        found = ((group, took_ms) for began, group, took_ms in self.cycles if start <= began < end)
-        return sorted(took_ms for group, took_ms in found if groups is None or group in groups)
+    def times_ms(self, start: float, end: float, groups: Collection[int]) -> list[float]:
+        """Return the sorted times of the cycles that began in this period, in the slots that these groups had first."""
+        cycles = (each for each in self.cycles if start <= each.began < end)
+        return sorted(each.took_ms for each in cycles if self._owners[each.slot] in groups)
 
 
 async def keep_alive(client: HttpClient, session: str) -> None:
@@ -116,11 +120,13 @@ async def mixed_load(cluster: LocalCluster, clients: Clients, rate: int) -> Asyn
     """Run the load during the block, at ``rate`` cycles per second and client. Its results are complete afterwards."""
     load, holder = Load(read_formation(cluster.formation).slots), clients.holder
     held = [await holder.lock(f"held/{number}", ttl=TTL_S).acquire() for number in range(HELD)]
+    session = await clients.http.open_session()
+    grants = [await clients.http.acquire(f"session/{number}", session=session) for number in range(HELD)]
     async with asyncio.TaskGroup() as running:
         running.create_task(load.run("sdk", clients.sdk, rate))
         running.create_task(load.run("agent", clients.agent, rate))
         running.create_task(load.run("http", clients.http, rate))
-        running.create_task(load.hold_in_session(clients.http))
+        running.create_task(load.hold_in_session(clients.http, session, grants))
         claim = running.create_task(holder.claim_any(prefix="work/").acquire())
         yield load
         await holder.offer("work/1")

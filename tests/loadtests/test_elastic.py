@@ -8,7 +8,7 @@ from loadtests.elastic import __main__ as elastic
 from loadtests.elastic.cases import CASES
 from tests.system.released.checkout import FIRST_RELEASE, check_out
 
-IN_CI = ("replace", "replicas")
+IN_CI = ("replace", "replicas", "groups")
 
 
 @pytest.mark.long
