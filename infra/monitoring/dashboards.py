@@ -485,6 +485,16 @@ GROUP_ROWS: list[Row] = [
             f"max by (group) (holdfast_controller_learners{GROUP})",
             OF_GROUP,
         ),
+    ],
+    [
+        lines(
+            "Slots",
+            "The slots that each group has, and those that it should have.",
+            {
+                OF_GROUP: f"max by (group) (holdfast_controller_slots{GROUP})",
+                f"{OF_GROUP} wanted": f"max by (group) (holdfast_controller_wanted_slots{GROUP})",
+            },
+        ),
         chart(
             "Groups waiting",
             "Groups that are not yet as wanted, by the obstacle. `holdfast cluster show` names them.",

@@ -117,7 +117,7 @@ spec:
           for: 5m
           labels: {severity: warning}
           annotations:
-            summary: The cluster has not reached the wanted nodes and replicas for 5 minutes.
+            summary: The cluster has not reached the wanted nodes, replicas and groups for 5 minutes.
             runbook: docs/operations/runbooks.md#holdfastchangestuck
 
         - alert: HoldfastReplicasDisagree

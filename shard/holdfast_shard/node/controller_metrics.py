@@ -14,7 +14,7 @@ from holdfast.servers.telemetry.metrics import Instruments, Observe, single
 from .controller import Controller
 from .executor import StepExecutor
 
-REASONS: Final = ("catching_up", "node_down", "no_leader")
+REASONS: Final = ("catching_up", "node_down", "no_leader", "pinned", "too_large", "old_claims")
 """The reasons that are reported even while no group waits for them, so that their series have no gaps."""
 
 
@@ -39,16 +39,26 @@ def create_controller_metrics(instruments: Instruments, controller: Controller, 
     gauge(
         "controller.settled",
         from_view(lambda view: [Observation(int(view.settled))]),
-        "Whether all groups have the replicas that the controller wants",
+        "Whether all groups have the replicas and slots that the controller wants",
     )
     gauge(
         "controller.wanted_replicas",
         from_view(lambda view: [Observation(view.layout.replicas)]),
         "Number of replicas that each lock group should have",
     )
+    gauge("controller.slots", from_view(_slots), "Number of slots that the group has")
+    gauge("controller.wanted_slots", from_view(_wanted_slots), "Number of slots that the group should have")
     gauge("controller.nodes", from_view(_nodes), "Number of nodes in the cluster, by their state")
     gauge("controller.learners", from_view(_learners), "Number of nodes that should become voters of the group")
     gauge("controller.groups_waiting", from_view(_waiting), "Number of groups that are not as wanted, by the obstacle")
+
+
+def _slots(view: ControllerView) -> Iterable[Observation]:
+    return (Observation(view.slots.get(each.group, 0), {"group": each.group}) for each in view.layout.groups[1:])
+
+
+def _wanted_slots(view: ControllerView) -> Iterable[Observation]:
+    return (Observation(count, {"group": group}) for group, count in view.layout.wanted_slots(view.slots).items())
 
 
 def _nodes(view: ControllerView) -> Iterable[Observation]:

@@ -7,7 +7,6 @@ const META = 0;
 /** The value that identifies the router where a node number is expected. */
 const ROUTER = 0;
 const REPLICA_TROUBLES = { differs: "differs", lost: "lost entries", stuck: "stuck", lags: "lagging" };
-const REASONS = { catching_up: "catching up", node_down: "node down", no_leader: "no leader" };
 
 const nameOf = (group) => (group === META ? "Meta group" : `Group ${group}`);
 const sentence = (text) => `${text[0].toUpperCase()}${text.slice(1)}.`;
@@ -16,7 +15,7 @@ const times = (both) => (both ? both.map(elapsed).join(" / ") : "–");
 
 /** Return each group with its voters' replicas by node. A replica is null if its node does not respond. */
 function groupsOf(shape, nodes) {
-  return shape.groups.map(({ group, voters, learners }) => {
+  return shape.groups.map(({ group, voters, learners, slots, wanted_slots: wanted }) => {
     const replicas = new Map(voters.map((node) => [node, null]));
     for (const node of nodes) {
       const replica = node.groups.find((one) => one.group === group);
@@ -26,7 +25,7 @@ function groupsOf(shape, nodes) {
     const leaders = all.filter((one) => one.role === "leader" && one.ready);
     const leader = leaders.sort((one, other) => other.term - one.term)[0];
     const latest = all.sort((one, other) => other.applied - one.applied)[0];
-    return { group, replicas, learners, all, leader, latest };
+    return { group, replicas, learners, slots, wanted, all, leader, latest };
   });
 }
 
@@ -49,7 +48,7 @@ function map(groups, nodes, troubles, warnings) {
     const [kind, state] = !up ? ["bad", "gone"] : isSlow ? ["warn", "slow"] : ["good", "up"];
     return [h("span", {}, `Node ${node} `, h("span", { class: kind }, state))];
   });
-  const rows = groups.map(({ group, replicas, learners, all, leader, latest }) => {
+  const rows = groups.map(({ group, replicas, learners, slots, wanted, all, leader, latest }) => {
     const at = (node) => troubles.filter((one) => one.group === group && one.nodes.includes(node));
     const sound = [...replicas].filter(([node, replica]) => replica && !at(node).length).length;
     const redundancy = sound === replicas.size ? null : sound > replicas.size / 2 ? "warn" : "bad";
@@ -63,11 +62,12 @@ function map(groups, nodes, troubles, warnings) {
         [changes.length ? number(Math.max(...changes)) : "–", latest && h("small", { class: "digest" }, `term ${latest.term}`)],
         times(leader?.commit_ms),
         times(leader?.apply_ms),
+        group === META ? "" : [number(slots), slots !== wanted && h("small", { class: "digest" }, `${number(wanted)} wanted`)],
         ...["held", "waiters", "sessions"].map((name) => (group === META || !latest ? "" : number(latest[name]))),
       ],
     };
   });
-  const figures = ["Leader changes", "Commit", "Apply", "Held", "Waiting", "Sessions"].map((title) => [title, "figure"]);
+  const figures = ["Leader changes", "Commit", "Apply", "Slots", "Held", "Waiting", "Sessions"].map((title) => [title, "figure"]);
   const empty = "This router has not discovered the groups yet.";
   return table("Groups and their replicas", [["Group"], ...heads, ...figures], rows, empty, { matrix: true });
 }
@@ -121,7 +121,7 @@ function controller(shape, nodes) {
   const led = shape.nodes.map(({ node, leads }) => `${leads} on node ${node}`);
   const obstacles = shape.waiting.map(({ group, reason, detail }) => ({
     key: `${group} ${reason}`,
-    cells: [nameOf(group), REASONS[reason] ?? reason, sentence(detail)],
+    cells: [nameOf(group), reason.replaceAll("_", " "), sentence(detail)],
   }));
   const moves = host.waiting.filter((text) => !shape.waiting.some(({ detail }) => detail === text));
   return panel("Controller", [
