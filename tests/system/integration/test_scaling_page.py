@@ -40,7 +40,7 @@ def background():
 @pytest.mark.long
 @pytest.mark.timeout(300)
 def test_commands_change_a_cluster_that_keeps_its_shape_after_a_restart(tmp_path, monkeypatch, background):
-    show, create_token, join, remove, more_replicas, leader_zone, fewer_replicas = blocks(PAGE, "sh")
+    show, create_token, join, remove, more_replicas, more_groups, leader_zone, fewer_replicas = blocks(PAGE, "sh")
     cluster = ZonedCluster(tmp_path, shape=Shape(nodes=4, groups=1), tls=True)
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("PATH", f"{BIN}{os.pathsep}{os.environ['PATH']}")
@@ -73,4 +73,5 @@ def test_commands_change_a_cluster_that_keeps_its_shape_after_a_restart(tmp_path
         assert len(remaining) == 3
         assert {4, 5} < set(remaining), "each is the only node of its zone"
         assert "leaders in eu" in shell(f"{leader_zone.strip()} --yes")
+        assert "8 lock groups" in shell(f"{more_groups.strip()} --yes")
         shell("holdfast lock deploy -- true")
