@@ -204,7 +204,8 @@ def test_leader_zone_is_set_or_cleared(router, monkeypatch, capfd, zone, questio
 def test_more_groups_are_confirmed_as_lasting_and_the_moves_are_counted_down(router, monkeypatch, capfd):
     def moved(slots):
         groups = [GROUPS[0], replace(GROUPS[1], slots=4096 - slots, wanted_slots=2048)]
-        return replace(SETTLED, settled=False, groups=groups)
+        waiting = [Waiting(1, "catching_up", "some left to move"), Waiting(1, "pinned", "group 1 is pinned")]
+        return replace(SETTLED, settled=False, groups=groups, waiting=waiting)
 
     type_in_terminal(monkeypatch, "y\n")
     monkeypatch.setattr("holdfast.cli.cluster.UPDATE_S", 3600)
@@ -214,3 +215,4 @@ def test_more_groups_are_confirmed_as_lasting_and_the_moves_are_counted_down(rou
     err = capfd.readouterr().err
     assert "This adds 1 group, which can later be drained but not deleted" in err
     assert (err.count("left to move"), "2016 slots left to move" in err) == (1, True)
+    assert "group 1 is pinned" in err

@@ -210,8 +210,11 @@ class _Progress:
             self._voters[group.group] = group.voters
         if left := sum(max(group.slots - group.wanted_slots, 0) for group in state.groups):
             self._update("slots", f"{_count(left, 'slot')} left to move")
+        # That count already covers the groups that merely wait for their next move.
+        moving = {group.group for group in state.groups if group.slots != group.wanted_slots and not group.learners}
         for each in state.waiting:
-            self._update((each.group, each.reason), _obstacle(each))
+            if each.reason != "catching_up" or each.group not in moving:
+                self._update((each.group, each.reason), _obstacle(each))
 
     def _update(self, subject: object, line: str) -> None:
         now = time.monotonic()
