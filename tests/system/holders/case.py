@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import itertools
 import json
 import os
 import time
@@ -76,12 +77,7 @@ class Case:
     @contextlib.asynccontextmanager
     async def running(self) -> AsyncIterator[None]:
         async with self._stack:
-            async with self.stage.starting:
-                self._admin_key = (await self.stage.operator.create_tenant(self.tenant)).api_key
-                await self.use_new_key()
-                connecting = holdfast.connect(self.stage.cluster.url, self._admin_key, timeout=PATIENCE_S)
-                self.client = await self._stack.enter_async_context(connecting)
-            await self.offer()
+            await self._create_tenant()
             yield
 
     def describe(self) -> str:
@@ -133,6 +129,21 @@ class Case:
         return rival
 
     # The tenant.
+
+    async def _create_tenant(self) -> None:
+        async with self.stage.starting:
+            self._admin_key = (await self.stage.operator.create_tenant(self.tenant)).api_key
+            await self.use_new_key()
+            connecting = holdfast.connect(self.stage.cluster.url, self._admin_key, timeout=PATIENCE_S)
+            self.client = await self._stack.enter_async_context(connecting)
+        await self.offer()
+
+    async def use_tenant_in(self, group: int) -> None:
+        """Switch to a tenant whose name belongs to ``group``. A name's slot depends on the tenant's number."""
+        first, attempts = self.tenant, itertools.count(2)
+        while self.client._link.core.group_of(NAME).number != group:
+            self.tenant = f"{first}-{next(attempts)}"
+            await self._create_tenant()
 
     async def offer(self) -> None:
         """Offer the name if the way is a claim."""

@@ -461,3 +461,22 @@ async def agent_stopped(case: Case) -> None:
 @scenario(ttl_s=KEPT_TTL_S)
 async def agent_reloaded(case: Case) -> None:
     await keep_through(case, "the agent is reloaded", case.agent.reload, is_old=True)
+
+
+# Changes to the number of groups.
+
+
+async def set_groups(case: Case, groups: int) -> None:
+    await case.stage.operator.set_cluster(groups=groups)
+    cluster = await case.stage.operator.wait_until_settled(timeout=4 * PATIENCE_S)
+    assert cluster.settled, f"the cluster waits for {cluster.waiting}"
+
+
+@scenario(ttl_s=KEPT_TTL_S)
+async def slots_move(case: Case) -> None:
+    """The name moves between two holders. Then groups are added, and the second holder keeps its lock."""
+    await case.use_tenant_in(2)
+    await (await case.hold()).finish()
+    await case.offer()
+    await case.stage.together("group 2 is drained", lambda: set_groups(case, 1))
+    await keep_through(case, "slots move to groups 2 and 3", lambda: set_groups(case, 3))
