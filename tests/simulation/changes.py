@@ -11,6 +11,7 @@ import msgspec
 
 from holdfast.protocol.cluster import ClusterInfo
 from holdfast.protocol.join_tokens import JoinToken, parse_join_token
+from holdfast.protocol.levels import HARDENED
 from holdfast.servers.formation import FormationError
 from holdfast_shard.node.old_copies import WRITES_FILE, OldCopy
 from tests.simulation.network import SERVICE
@@ -32,6 +33,7 @@ PATIENCE_S = 4.0
 """The time for which a command that destroys a disk waits until the cluster can spare it. Then it is skipped."""
 WRITES_AHEAD = 5
 """The number of writes by which a copy must be behind, because a node writes a little before it meets a peer."""
+PAUSES_MS = (5, 50, 250)
 RULE = "the cluster settles"
 
 
@@ -75,6 +77,7 @@ class Changes:
             self._waits_for = f"cluster show reports {info.waiting}"
             await asyncio.sleep(LOOK_S)
         is_early = any(len(each.voters) != info.wanted.replicas or each.learners for each in info.groups[1:])
+        is_early |= any(each.slots != each.wanted_slots for each in info.groups)
         if is_early or any(each.state != "active" for each in info.nodes):
             self._world.violate(Violation(RULE, f"cluster show reports it too early: {info}"))
         self._waits_for = ""
@@ -99,6 +102,13 @@ class Changes:
 
     async def set_replicas(self, change: Change) -> None:
         await self._operator.insist({"type": "cluster.set", "replicas": change.number})
+
+    async def set_groups(self, change: Change) -> None:
+        # At an older level, a group cannot tell whether a claim follows the slot table.
+        has_old_claims = self._plan.old_claims or self._plan.level < HARDENED
+        pause_ms = self._world.stream(f"pause of {change}").choice(PAUSES_MS)
+        fields = {"groups": change.number, "pause_ms": pause_ms, "end_old_claims": has_old_claims}
+        await self._operator.insist({"type": "cluster.set", **fields})
 
     async def set_leader_zone(self, change: Change) -> None:
         """Choose the zone or the region of one of the nodes."""
@@ -161,6 +171,7 @@ class Changes:
         return not is_shrinking and machine.number in layout.staying and self._survives(machine)
 
     async def lose_and_remove(self, change: Change) -> None:
+        await self._until(lambda: not self._operator.upgrades)  # An upgrade needs every node.
         machine = self._staying(change.number)[0]
         if await self._until(lambda: self._can_lose(machine), PATIENCE_S):
             self._nemesis.retire(machine, power=change.number % 2 == 1)
@@ -207,7 +218,9 @@ class Changes:
         await self._create_token()
         machine = self._staying(change.number)[0]
         # A copy in which the node is a group's only voter would lead that group before any peer could refuse it.
-        if not await self._until(lambda: machine.replicas and self._can_lose(machine) and self._is_calm(), PATIENCE_S):
+        if not await self._until(
+            lambda: machine.replicas and self._can_lose(machine) and not self._unsettled(), PATIENCE_S
+        ):
             return
         assert machine.node is not None
         copy, identity = machine.disk.copy(), machine.node.record.identity
@@ -223,8 +236,9 @@ class Changes:
             await self._until(lambda: isinstance(machine.failure, OldCopy))
             await self._replace(machine)
 
-    def _is_calm(self) -> bool:
-        return self._membership.unsettled(self._nodes) is None
+    def _unsettled(self) -> str | None:
+        membership = self._membership
+        return membership.unsettled(self._nodes) or self._logs.slots.unsettled(membership.layout.lock_groups)
 
     # At the end.
 
@@ -232,7 +246,7 @@ class Changes:
         """Wait until the cluster has settled, both in fact and by its own report."""
         world = self._world
         deadline = world.now + SETTLED_S
-        while why := "; ".join(filter(None, (self._waits_for, self._membership.unsettled(self._nodes), self._left()))):
+        while why := "; ".join(filter(None, (self._waits_for, self._unsettled(), self._left()))):
             if world.now >= deadline:
                 raise Violation(RULE, f"after {SETTLED_S:g} s, {why}; last refusal: {self._operator.refusal}")
             world.run(world.now + LOOK_S)

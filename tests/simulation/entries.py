@@ -71,11 +71,9 @@ class Entries:
         self._holds: dict[str, list[range]] = {}
         """The tokens of each hold of a name before the entry."""
         self._last_token = 0
-        self._have_robbed: set[bytes] = set()
-        """The request ids of steals that have taken a lock from its holder at level 5 or later."""
 
     def check(self, machine: LockMachine, index: int, operations: list[Operation], events: list[Event]) -> None:
-        self._check_repeated(index, operations)
+        self._check_repeated(machine, index, operations)
         ours = [each for each in operations if each.tenant == TENANT]
         self._check_steals(machine, ours, events)
         self._note_robberies(machine, ours, events)
@@ -86,11 +84,14 @@ class Entries:
         for name in {each.name for each in ours} | {event.name for event in events}:
             self._holds[name] = _tokens_of(row_of(machine, name))
 
-    def _check_repeated(self, index: int, operations: list[Operation]) -> None:
+    def _check_repeated(self, machine: LockMachine, index: int, operations: list[Operation]) -> None:
         """Check that a repeated operation gets its original response, unless the client has cancelled it since."""
         for each in operations:
             answer = (each.status, each.answered_token)
-            if not each.place[1] or each.status == Status.CANCELLED or each.status >= Status.UNREGISTERED:
+            is_kept = each.status < Status.UNREGISTERED or (each.status == Status.MOVED and machine.level >= HARDENED)
+            if each.status == Status.MOVED:
+                self._world.count("state: operation answered MOVED")
+            if not each.place[1] or each.status == Status.CANCELLED or not is_kept:
                 continue
             first = self._answers.setdefault((each.tenant, each.place), answer)
             if first is not answer:
@@ -107,9 +108,9 @@ class Entries:
             self._watch.robbers.update(steal.metadata.decode() for steal in steals)
             # With several steals in one entry, the events do not say which of them robbed.
             if len(steals) == 1 and steals[0].request and machine.level >= HARDENED:
-                if steals[0].request in self._have_robbed:
+                if steals[0].request in self._watch.have_robbed:
                     self._watch.violate("a steal robs once", f"{steals[0].metadata.decode()} has robbed {name} again")
-                self._have_robbed.add(steals[0].request)
+                self._watch.have_robbed.add(steals[0].request)
 
     def _note_robberies(self, machine: LockMachine, operations: list[Operation], events: list[Event]) -> None:
         """Record the holds that an operation with ``now`` has ended, including those granted by the same entry."""

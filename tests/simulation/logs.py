@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any
 from holdfast.protocol.errors import Code
 from holdfast.protocol.frames import (
     EventKind,
+    Kind,
     Mode,
     Reason,
     decode_raw_list,
@@ -22,7 +23,7 @@ from holdfast.protocol.frames import (
 from holdfast.protocol.messages import Refusal
 from holdfast_router.dispatch.records import Outcome, PendingBatch
 from holdfast_router.http.idempotency import ABANDONED_S
-from holdfast_shard.machine import EntryResult, LockMachine
+from holdfast_shard.machine import META_GROUP, EntryResult, LockMachine, MetaMachine
 from holdfast_shard.machine.base import BaseMachine, parse_entry
 from holdfast_shard.machine.rows import OF_HELD, STOLEN, DelegatedHold
 from holdfast_shard.raft import Proposal, Replica
@@ -31,6 +32,7 @@ from tests.simulation.entries import Entries, Place, operations_of, row_of
 from tests.simulation.lateness import Lateness
 from tests.simulation.membership import Membership
 from tests.simulation.processes import DRIFT
+from tests.simulation.slots import ONE_OWNER, Before, Slots
 from tests.simulation.watch import NEIGHBOUR, TENANT, Watch
 from tests.simulation.world import Violation
 
@@ -55,11 +57,6 @@ class _Log:
     term: int = 0
     lead_ms: float = float("-inf")
     """The largest lead of real time, scaled by the drift, over the group clock. The lead must not shrink."""
-    queues: dict[str, list[Place]] = field(default_factory=dict)
-    tokens: dict[str, set[int]] = field(default_factory=dict)
-    """Every token that a name ever had."""
-    places: dict[str, Place] = field(default_factory=dict)
-    """The acquire to which each name was last granted."""
     neighbours: int = 0
     """The number of locks that the other tenant holds."""
     over: int = 0
@@ -136,17 +133,32 @@ class Logs:
         """The number of held locks in each group, after the last entry that any replica has applied."""
         self._world = watch.world
         self._logs: dict[int, _Log] = {}
-        self._entries = {group: Entries(watch, group) for group in watch.levels}
-        self._costs = {group: Costs(watch, group) for group in watch.levels}
+        self._queues: dict[str, list[Place]] = {}
+        self._tokens: dict[str, set[int]] = {}
+        """Every token that a name ever had, in any group."""
+        self._places: dict[str, Place] = {}
+        """The acquire to which each name was last granted."""
         self._nodes: dict[int, NodeMachine] = {}
-        self._lateness = {group: Lateness(watch, group, self._nodes.values()) for group in watch.levels if group}
+        self._entries: dict[int, Entries] = {}
+        self._costs: dict[int, Costs] = {}
+        self._lateness: dict[int, Lateness] = {}
+        for group, level in list(watch.levels.items()):
+            self._add_group(group, level)
         self._proposed: dict[tuple[int, int, int], float] = {}
         """The time at which each entry was proposed, by (group, term, index)."""
         self.membership = Membership(watch.world, watch.formation)
+        self.slots = Slots(watch, self._queues.keys(), self.membership.announce_move)
         self._copies: Counter[bytes] = Counter()
         """For each batch, the number of copies that routers received and did not definitely reject."""
         self._refused: dict[bytes, str] = {}
         """The batches that must never take effect."""
+
+    def _add_group(self, group: int, level: int) -> None:
+        self._watch.levels[group] = level
+        self._entries[group] = Entries(self._watch, group)
+        self._costs[group] = Costs(self._watch, group)
+        if group != META_GROUP:
+            self._lateness[group] = Lateness(self._watch, group, self._nodes.values())
 
     def inherit(self, earlier: Logs) -> None:
         """Prepare for a cluster that was restored from the one that ``earlier`` has checked."""
@@ -215,7 +227,9 @@ class Logs:
     ) -> EntryResult:
         group = replica.group
         log = self._logs.setdefault(group, _Log())
-        work = work_by_tenant(machine) if index > log.frontier and isinstance(machine, LockMachine) else {}
+        work, rows = {}, {}
+        if index > log.frontier and isinstance(machine, LockMachine):
+            work, rows = work_by_tenant(machine), self.slots.before(machine, payload or b"")
         result = machine.apply(index, term, payload)
         known = log.digests.get(index)
         if known is not None:
@@ -227,7 +241,7 @@ class Logs:
             log.frontier = index
             log.digests[index] = machine.digest
             self.membership.committed(replica, machine, index, term)
-            self._first(group, log, machine, index, term, payload, result, work)
+            self._first(group, log, machine, index, term, payload, result, work, rows)
         return result
 
     def _violate(self, rule: str, text: str) -> None:
@@ -243,6 +257,7 @@ class Logs:
         payload: bytes | None,
         result: EntryResult,
         work: dict[int, int],
+        rows: dict[str, Before],
     ) -> None:
         world = self._world
         if term < log.term:
@@ -251,6 +266,10 @@ class Logs:
             if log.term:
                 world.count("state: leader elected")
             log.term = term
+        if isinstance(machine, MetaMachine):
+            for added in machine.layout.groups[len(self._entries) :]:
+                self._add_group(added.group, machine.level)
+            self.slots.recorded(machine)
         if payload is None or not isinstance(machine, LockMachine) or result.refused:
             return
         log.newest = machine
@@ -269,6 +288,8 @@ class Logs:
         operations = list(operations_of(parsed[2], result))
         names = {event.name for event in result.events} | {each.name for each in operations}
         steals = {each.place for each in operations if each.tenant == TENANT and each.options.steal}
+        if any(each.kind == Kind.MOVE for each in operations):
+            self.slots.check(group, machine, rows, names)
         self._costs[group].check(machine, index, operations, work)
         self._entries[group].check(machine, index, operations, result.events)
         for event in result.events:
@@ -281,7 +302,10 @@ class Logs:
                 if event.reason == Reason.EXPIRED and world.network.cuts:
                     world.count("state: expired under a partition")
         for name in sorted(names - {""}):
-            self._name(log, machine, name, steals)
+            if self._watch.group_of(name) == group:
+                self._name(machine, name, steals)
+            elif row_of(machine, name) is not None:
+                self._violate(ONE_OWNER, f"group {group} has a row of {name} after entry {index}")
         self._kept(group, machine, index)
         for check in self._watch.on_entry:
             check(machine, index)
@@ -305,7 +329,7 @@ class Logs:
         lock_table = machine._lock_table
         neighbour = lock_table.tenants.get(NEIGHBOUR)
         before, log.neighbours = log.neighbours, neighbour.held if neighbour is not None else 0
-        rows = (row_of(machine, name) for name in log.tokens) if before else ()
+        rows = (row_of(machine, name) for name in self._tokens) if before else ()
         over = sum(lock_table.is_over(hold) for lock in rows if lock is not None for hold in lock.holders)
         if NEIGHBOUR in lock_table.unfreed and (TENANT in lock_table.unfreed or lock_table.served == TENANT):
             self._world.count("state: tenants wait for each other")
@@ -332,24 +356,26 @@ class Logs:
         """Return all holds as of the last entries that any replica has applied."""
         return [
             hold
-            for log in self._logs.values()
-            if log.newest is not None
-            for name in log.tokens
-            if (lock := row_of(log.newest, name)) is not None
+            for name in self._tokens
+            if (lock := self._row(name)) is not None
             for hold in lock.holders
             if hold.mode != Mode.CACHE
         ]
 
-    def _name(self, log: _Log, machine: LockMachine, name: str, steals: set[Place]) -> None:
+    def _row(self, name: str) -> Lock | None:
+        log = self._logs.get(self._watch.group_of(name))
+        return row_of(log.newest, name) if log is not None and log.newest is not None else None
+
+    def _name(self, machine: LockMachine, name: str, steals: set[Place]) -> None:
         lock = row_of(machine, name)
-        before = log.queues.get(name, [])
+        before = self._queues.get(name, [])
         queue = [] if lock is None or lock.queue is None else list(lock.queue)
-        log.queues[name] = queue
+        self._queues[name] = queue
         held = None if lock is None else lock.held
         self._watch.delegated.setdefault(name, [None]).append(held.token if isinstance(held, DelegatedHold) else None)
         if lock is None:
             return
-        known = log.tokens.setdefault(name, set())
+        known = self._tokens.setdefault(name, set())
         tokens = [hold.token for hold in lock.holders]
         for hold in lock.holders:
             is_delegated = isinstance(hold, DelegatedHold)
@@ -366,10 +392,10 @@ class Logs:
             place = (hold.lease.client.number, hold.seq)
             if is_delegated:
                 self._world.count("state: delegated")
-            elif log.places.get(name) == place:
+            elif self._places.get(name) == place:
                 self._world.count("state: settled")
                 continue
-            log.places[name] = place
+            self._places[name] = place
             if hold.mode != Mode.CACHE and place not in steals and hold.why != STOLEN:
                 # Whoever came first and still waits was not passed by.
                 first = before[: before.index(place)] if place in before else before
@@ -413,8 +439,7 @@ class Logs:
         return None
 
     def _has(self, name: str, metadata: bytes) -> bool:
-        newest = self._logs[self._watch.group_of(name)].newest
-        lock = None if newest is None else row_of(newest, name)
+        lock = self._row(name)
         items = () if lock is None else (*lock.holders, *(lock.queue or {}).values())
         return any(item.metadata == metadata for item in items)
 

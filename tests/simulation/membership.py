@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, NamedTuple
 
-from holdfast.protocol.layout import Layout, genesis_layout
+from holdfast.protocol.layout import GroupLayout, Layout, genesis_layout
 from holdfast.protocol.levels import HARDENED
 from holdfast_shard.formation import FRESH_FILE
 from holdfast_shard.machine import META_GROUP, MetaMachine
@@ -98,10 +98,11 @@ class Membership:
 
     def survives(self, survivors: Iterable[NodeMachine]) -> bool:
         """Return whether every group would keep a majority with only these disks, whichever of its lists prevails."""
-        able = {each.number for each in survivors if not each.disk.exists(FRESH_FILE)}
+        nodes = {each.number for each in survivors if not each.disk.exists(FRESH_FILE)}
         for number, group in self._groups.items():
-            phases = filter(None, (copies[number].phase for copies in self._copies.values()))
-            pending = (phase.voters for phase in phases if phase.config_index > group.committed.index)
+            phases = {node: phase for node, copies in self._copies.items() if (phase := copies[number].phase)}
+            able = nodes.intersection(node for node, phase in phases.items() if phase.has_state)
+            pending = (phase.voters for phase in phases.values() if phase.config_index > group.committed.index)
             if not all(_is_majority(able, voters) for voters in (group.committed.voters, *pending)):
                 return False
         return True
@@ -114,6 +115,11 @@ class Membership:
             self._world.note(f"group {group}, node {node}: {moment}")
             self._world.count(f"state: {moment}")
             self.on_moment(moment, group, node)
+
+    def announce_move(self, moment: str, group: int, other: int) -> None:
+        """Announce a step that a group has taken in a move. Its subject is the leader of the move's other group."""
+        leaders = self._groups[other].leaders
+        self._announce(moment, group, [leaders[max(leaders)] if leaders else self.voters(other)[0]])
 
     # Replicas.
 
@@ -166,7 +172,7 @@ class Membership:
         position = (replica.log.last_term, replica.last_index)
         if position < copy.position:
             self._violate(SURVIVE, f"node {node} had group {group} up to {copy.position}, and now up to {position}")
-        if replica.compaction.snapshot is None and node not in self._first[group]:
+        if replica.compaction.snapshot is None and node not in self._first.get(group, ()):
             self._violate(SURVIVE, f"node {node} has started group {group} from a genesis that does not name it")
         self._announce("learner has state", group, [node])
 
@@ -246,7 +252,9 @@ class Membership:
     def _recorded(self, layout: Layout) -> None:
         earlier, self.layout = self.layout, layout
         self._nodes_recorded(earlier, layout)
-        for before, after in zip(earlier.groups, layout.groups, strict=True):
+        for added in layout.groups[len(earlier.groups) :]:
+            self._add_group(added)
+        for before, after in zip(earlier.groups, layout.groups, strict=False):
             group = after.group
             if after.index < before.index or self._groups[group].history.get(after.index) != after.voters:
                 self._violate("only committed voters are recorded", f"{after} follows {before}")
@@ -257,6 +265,13 @@ class Membership:
             self._announce("withdrawal begun", group, after.withdrawing.keys() - before.withdrawing.keys())
             if not all(map(after.includes, before.withdrawing)):
                 self._world.count("state: newcomer withdrawn")
+
+    def _add_group(self, added: GroupLayout) -> None:
+        first = VoterList(added.voters, added.index, 0)
+        self._groups[added.group] = _Group(first, {first.index: first.voters}, level=HARDENED)
+        for copies in self._copies.values():
+            copies[added.group] = _Copy()
+        self._announce("group added", added.group, added.voters[:1])
 
     def _nodes_recorded(self, earlier: Layout, layout: Layout) -> None:
         before, after = ({each.node for each in one.nodes} for one in (earlier, layout))

@@ -163,6 +163,8 @@ class Plan:
     """The zones that the hosts get in turn."""
     changes: tuple[Change, ...] = ()
     ambushes: tuple[Ambush, ...] = ()
+    old_claims: bool = False
+    """Whether claims are sent as release 0.4.0 sends them, so that slots move only with ``--end-old-claims``."""
 
     @property
     def faults_end(self) -> float:

@@ -249,6 +249,9 @@ class Run:
             patches.enter_context(mock.patch(place, self.plan.listed_max))
         if self.plan.changes:
             patches.enter_context(mock.patch("holdfast_shard.node.old_copies.EXCHANGE_S", 0.5))
+            patches.enter_context(mock.patch("holdfast_shard.node.moves.RETRY_SLOT_S", 0.3))
+        if self.plan.old_claims:
+            patches.enter_context(mock.patch.multiple("holdfast.core.claim", FOLLOWS_TABLE=1, FOLLOWS_TABLE_UNHELD=0))
         if self.plan.outage is not None:  # It needs the replicas to stay where the formation has put them.
             patches.enter_context(mock.patch("holdfast_shard.node.placement.MOVES_MAX", 0))
         with _only_simulated_clocks(self.world), dispatch, drawn, metrics, patches:

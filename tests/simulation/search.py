@@ -142,17 +142,23 @@ CHANGE_STATES = (
     "change settled",
     "dead node removed",
     "disk of a changing cluster replaced",
+    "gate moved",
     "leader zone set",
     "list of voters truncated",
+    "name moved",
     "newcomer withdrawn",
     "node replaced by its address",
     "node stopped by NodeRemoved",
     "node stopped by OldCopy",
+    "offer moved",
+    "operation answered MOVED",
     "removal cancelled",
     "replica deleted and created again",
+    "slot stayed, pinned",
     "sole voter got a partner",
     "two disks of a changing cluster replaced",
     "voters of the meta group changed",
+    "window moved",
 )
 """The states that the runs with changes of the cluster must reach."""
 

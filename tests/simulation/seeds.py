@@ -23,15 +23,17 @@ OLDER_SHARE = 0.4
 ZONES = (("a", "b", "c"), ("a", "a", "b", "c"), ("eu/a", "eu/a", "eu/b", "us/a", "asia/a"), ("eu/a", "", "eu/b"))
 ZONES_SHARE = 0.4
 NODES_MAX = 6
+GROUPS = (1, 2, 3)
+OLD_CLAIMS_SHARE = 0.3
 CHANGES_MAX = 5
 CHANGE_KINDS = {
     "set_replicas": 8, "join": 5, "remove": 6, "remove_and_cancel": 2, "lose_and_remove": 4, "replace_by_address": 3,
-    "replace_offline": 3, "put_back_old_copy": 1, "set_leader_zone": 4, "change_zone": 3,
+    "replace_offline": 3, "put_back_old_copy": 1, "set_leader_zone": 4, "change_zone": 3, "set_groups": 16,
 }  # fmt: skip
 REMOVALS = {"remove", "remove_and_cancel", "lose_and_remove", "replace_by_address", "put_back_old_copy"}
 """The changes after which a node may be gone."""
 
-MOMENTS = (
+VOTER_MOMENTS = (
     "replica created",
     "snapshot on its way",
     "learner has state",
@@ -41,13 +43,14 @@ MOMENTS = (
     "voters recorded",
     "withdrawal begun",
     "replica deleted",
-    "node joined",
-    "node leaving",
-    "node removed",
 )
+NODE_MOMENTS = ("node joined", "node leaving", "node removed")
+MOVE_MOMENTS = ("group added", "move recorded", "slots paused", "slots exported", "slots imported", "table changed")
+MOMENTS = VOTER_MOMENTS + NODE_MOMENTS + MOVE_MOMENTS
 """The steps of a change that ``membership.Membership`` announces, and that an ambush can wait for."""
 VICTIMS = ("controller", "leader", "leader", "subject", "subject", "all")
-"""The nodes that an ambush can hit. The subject is the node that gains or loses the replica."""
+"""The nodes that an ambush can hit. The subject is the node that gains or loses the replica or, in a move of
+slots, the leader of the other group."""
 BLOWS = ("kill_node", "power_node", "power_in_write", "pause_node", "isolate_node")
 
 CHANGE_FAULTS = ("slow_sync", "lose_members", "power_zone")
@@ -78,6 +81,7 @@ def make_plan(seed: int) -> Plan:
         for _ in range(chance.randrange(3))
     ]
     zones = chance.choice(ZONES) if chance.random() < ZONES_SHARE else plan.zones
+    changes = _changes(chance, plan, replicas, has_zones=any(zones))
     return replace(
         plan,
         zones=zones,
@@ -86,19 +90,21 @@ def make_plan(seed: int) -> Plan:
         upgrades=True,
         meta_replicas=chance.choice((0, *range(1, plan.nodes + 1))),
         replicas=replicas,
-        changes=_changes(chance, plan.nodes, replicas, has_zones=any(zones)),
-        ambushes=tuple(_ambush(chance) for _ in range(chance.randint(2, 5))),
+        changes=changes,
+        ambushes=tuple(_ambush(chance, changes) for _ in range(chance.randint(2, 5))),
+        old_claims=chance.random() < OLD_CLAIMS_SHARE,
     )
 
 
-def _changes(chance: random.Random, nodes: int, replicas: int, *, has_zones: bool) -> tuple[Change, ...]:
+def _changes(chance: random.Random, plan: Plan, replicas: int, *, has_zones: bool) -> tuple[Change, ...]:
     """Draw changes that are each possible after the ones before. Some follow so soon that they undo another."""
     changes: list[Change] = []
-    at = CHANGES_S[0] + chance.random()
+    nodes, groups, at = plan.nodes, plan.groups, CHANGES_S[0] + chance.random()
     while at < CHANGES_S[1] and len(changes) < CHANGES_MAX:
         sizes = [count for count in REPLICA_COUNTS if count <= nodes and count != replicas]
         possible = {
             "set_replicas": bool(sizes),
+            "set_groups": True,
             "join": nodes < NODES_MAX,
             "remove": nodes > replicas,
             "remove_and_cancel": nodes > replicas,
@@ -110,6 +116,8 @@ def _changes(chance: random.Random, nodes: int, replicas: int, *, has_zones: boo
         what, number = chance.choices(kinds, [CHANGE_KINDS[kind] for kind in kinds])[0], chance.randrange(12)
         if what == "set_replicas":
             number = replicas = chance.choice(sizes)
+        elif what == "set_groups":
+            number = groups = chance.choice([count for count in GROUPS if count != groups])
         elif what == "join":
             number = min(chance.choice((1, 1, 2)), NODES_MAX - nodes)
             nodes += number
@@ -120,6 +128,7 @@ def _changes(chance: random.Random, nodes: int, replicas: int, *, has_zones: boo
     return tuple(changes)
 
 
-def _ambush(chance: random.Random) -> Ambush:
+def _ambush(chance: random.Random, changes: tuple[Change, ...]) -> Ambush:
+    moments = MOVE_MOMENTS if chance.choice(changes).what == "set_groups" else VOTER_MOMENTS + NODE_MOMENTS
     seconds = round(chance.choice((0.3, 2.0)) * chance.random(), 3)
-    return Ambush(chance.choice(MOMENTS), chance.choice(VICTIMS), chance.choice(BLOWS), chance.randrange(3), seconds)
+    return Ambush(chance.choice(moments), chance.choice(VICTIMS), chance.choice(BLOWS), chance.randrange(3), seconds)

@@ -114,6 +114,7 @@ class SessionCaller(Caller):
             except Refused as refused:
                 self._check_deserved(refused)
                 if refused.code == SESSION_LOST:
+                    self._watch.world.count("outcome: session lost at a keepalive")
                     session.drop(session.grants)
                     return
 

@@ -11,7 +11,7 @@ from holdfast.protocol.levels import COORDINATING, OLDEST
 from tests.simulation.plan import Ambush, Change, Client, Fault, Plan, Step
 from tests.simulation.run import run
 from tests.simulation.search import first_failure
-from tests.simulation.seeds import CHANGES_FROM, MOMENTS, make_plan, seeds_from
+from tests.simulation.seeds import CHANGES_FROM, NODE_MOMENTS, VOTER_MOMENTS, make_plan, seeds_from
 
 _HOLDER = Client(True, ((Step("hold", "a", ttl=10.0, hold=2.0, think=0.9, number=1),),))
 _WORKER = Client(True, ((Step("hold", "b", think=0.3, number=1),) * 12,))
@@ -75,7 +75,7 @@ def test_new_voter_keeps_its_replica_without_its_members_file(amount: float) -> 
 @pytest.mark.parametrize("half", [0, 1])
 def test_change_survives_a_power_failure_at_each_step(victim: str, half: int) -> None:
     """Each run hits every other step, because the next one may pass while the victim is still down."""
-    moments = [moment for moment in MOMENTS if not moment.startswith(("withdrawal", "node"))][half::2]
+    moments = [moment for moment in VOTER_MOMENTS if moment != "withdrawal begun"][half::2]
     ambushes = tuple(Ambush(moment, victim, "power_node", seconds=0.0) for moment in moments)
     reaches = tuple(f"ambush: {moment}" for moment in moments)
     faults = (Fault(8.0, "slew"),)  # Ambushes end with the last fault.
@@ -96,9 +96,8 @@ def test_restarted_router_finds_a_cluster_whose_first_node_is_gone() -> None:
 @pytest.mark.long
 @pytest.mark.parametrize("victim", ["controller", "subject"])
 def test_join_and_removal_survive_a_power_failure_at_each_step(victim: str) -> None:
-    moments = [moment for moment in MOMENTS if moment.startswith("node")]
-    ambushes = tuple(Ambush(moment, victim, "power_node", seconds=0.0) for moment in moments)
-    reaches = tuple(f"ambush: {moment}" for moment in moments)
+    ambushes = tuple(Ambush(moment, victim, "power_node", seconds=0.0) for moment in NODE_MOMENTS)
+    reaches = tuple(f"ambush: {moment}" for moment in NODE_MOMENTS)
     changes = (Change(1.0, "join", 1), Change(1.0, "remove"))
     _check(*changes, faults=(Fault(8.0, "slew"),), ambushes=ambushes, reaches=reaches)
 

@@ -137,7 +137,8 @@ class Watch:
     def __init__(self, world: World, formation: Formation) -> None:
         self.world = world
         self.formation = formation
-        self._owners = unpack_slots(formation.slots)
+        self.owners = list(unpack_slots(formation.slots))
+        """The group that has each slot, or has exported it to a group that has not imported it yet."""
         self.first_level = formation.first_level
         self.levels = {record.group: formation.first_level for record in formation.groups}
         """The level of each group, as of the last entry that any replica has applied."""
@@ -157,6 +158,8 @@ class Watch:
         """The time at which the HTTP or gRPC caller of each abandoned acquire disconnected."""
         self.robbers: set[str] = set()
         """Acquires that took a lock from its holder."""
+        self.have_robbed: set[bytes] = set()
+        """The request ids of steals that have taken a lock from its holder at level 5 or later."""
         self.granted_once: dict[tuple[str, str], int] = {}
         """The tokens of acquires whose request ids the group has to remember, by name and metadata."""
         self.never: set[tuple[str, str]] = set()
@@ -174,7 +177,7 @@ class Watch:
         self.world.count("operations")
 
     def group_of(self, name: str) -> int:
-        return self._owners[slot_of(TENANT, name)]
+        return self.owners[slot_of(TENANT, name)]
 
     # What clients do.
 

@@ -1,0 +1,151 @@
+"""Follows each slot from group to group, and checks that a move takes a name's marks along and nothing else.
+
+A slot belongs to its source until the target has imported it. The other checks follow a name by ``Watch.owners``.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Collection, Iterable
+from typing import TYPE_CHECKING, NamedTuple
+
+from holdfast.protocol.frames import MarkKind
+from holdfast.protocol.limits import SLOTS
+from holdfast.protocol.names import slot_of
+from holdfast_shard.formation import unpack_slots
+from holdfast_shard.machine import LockMachine, MetaMachine
+from holdfast_shard.machine.slot_moves import Move
+from tests.simulation.entries import row_of
+from tests.simulation.watch import TENANT, Watch
+
+if TYPE_CHECKING:
+    from holdfast_shard.machine.move_records import MoveResult
+
+ONE_OWNER = "a slot has one owner"
+QUIET = "only a quiet slot moves"
+MARKS = "marks move with their slot"
+
+Marks = dict[int, tuple[int, int | None]]
+"""The value of each mark of a name, by kind, with its expiry time or its remaining time. None stands for never."""
+
+
+class Before(NamedTuple):
+    """The part of a name's row that an export could destroy."""
+
+    marks: Marks
+    closed_until: int
+
+
+class Slots:
+    """``names`` are those that the tenant has used. For their moves, ``announce`` receives each of
+    ``seeds.MOVE_MOMENTS``, with the group that has taken the step and the other group of the move."""
+
+    def __init__(self, watch: Watch, names: Collection[str], announce: Callable[[str, int, int], None]) -> None:
+        self._watch = watch
+        self._names = names
+        self._announce = announce
+        self._last: Counter[int] = Counter()
+        """The number of each group's last export or import."""
+        self._paused: Counter[int] = Counter()
+        self._in_transit: dict[int, int] = {}
+        """The move by which each slot has been exported, until it is imported."""
+        self._marks: dict[str, Marks] = {}
+        """The marks of the names in those slots."""
+        self._move = Move(0, 0, 0, ())
+        self._table = list(watch.owners)
+        self._table_version = 0
+
+    def before(self, machine: LockMachine, payload: bytes) -> dict[str, Before]:
+        """Return the rows that :meth:`check` needs from before an entry, if that entry may export slots."""
+        rows = (row_of(machine, name) for name in self._names) if b"export" in payload else ()
+        return {lock.name: Before(_marks_of(machine, lock.name, 0), lock.closed_until) for lock in rows if lock}
+
+    def check(self, group: int, machine: LockMachine, before: dict[str, Before], touched: Collection[str]) -> None:
+        """Check an entry with a step of a move. ``touched`` are the names that its other operations have changed."""
+        status = machine.move_status()
+        if status.paused > self._paused[group]:
+            self._paused[group] = status.paused
+            self._step("slots paused", group, self._move.target, self._move.slots)
+        last = status.last
+        if last.move < self._last[group]:
+            self._watch.violate(ONE_OWNER, f"group {group} took move {last.move} after move {self._last[group]}")
+        if last.move == self._last[group]:
+            return
+        self._last[group] = last.move
+        for obstacle in sorted(set(last.stayed.values())):
+            self._watch.world.count(f"state: slot stayed, {obstacle}")
+        if last.slots and self._watch.owners[last.slots[0]] == group and last.slots[0] not in self._in_transit:
+            self._exported(group, machine, last, {name: row for name, row in before.items() if name not in touched})
+        elif last.slots:
+            self._imported(group, machine, last, touched)
+
+    def _names_in(self, slots: Iterable[int]) -> list[str]:
+        wanted = set(slots)
+        return [name for name in self._names if slot_of(TENANT, name) in wanted]
+
+    def _step(self, moment: str, group: int, other: int, slots: Iterable[int]) -> None:
+        if self._names_in(slots):
+            self._announce(moment, group, other)
+
+    def _exported(self, group: int, machine: LockMachine, result: MoveResult, before: dict[str, Before]) -> None:
+        watch, now = self._watch, machine.clock_ms
+        for slot in result.slots:
+            if watch.owners[slot] != group or slot in self._in_transit:
+                watch.violate(ONE_OWNER, f"group {group} has exported slot {slot}, which it did not have")
+            self._in_transit[slot] = result.move
+        for name in self._names_in(result.slots):
+            text = f"group {group} has exported {name} in move {result.move}"
+            watch.world.note(text)
+            marks, closed_until = before.get(name, Before({}, 0))
+            if row_of(machine, name) is not None or closed_until > now:
+                watch.violate(QUIET, f"{text}, although it has a holder, a waiter or a lock delay")
+            if (ask := watch.surely_held(name)) is not None:
+                watch.unless_excused(name, ask.lock.token, QUIET, f"{text}, although {ask.who} relies on it")
+            left = {kind: (value, until and until - now) for kind, (value, until) in marks.items()}
+            self._marks[name] = {kind: mark for kind, mark in left.items() if mark[1] is None or mark[1] > 0}
+        self._step("slots exported", group, self._move.target, result.slots)
+
+    def _imported(self, group: int, machine: LockMachine, result: MoveResult, touched: Collection[str]) -> None:
+        watch = self._watch
+        for slot in result.slots:
+            if self._in_transit.pop(slot, None) != result.move:
+                watch.violate(ONE_OWNER, f"group {group} has imported slot {slot}, which move {result.move} left alone")
+            watch.owners[slot] = group
+        for name in self._names_in(result.slots):
+            watch.world.count("state: name moved")
+            expected, found = self._marks.pop(name, {}), _marks_of(machine, name, machine.clock_ms)
+            for kind in expected:
+                watch.world.count(f"state: {MarkKind(kind).name.lower()} moved")
+            if name not in touched and not expected.items() <= found.items():
+                watch.violate(MARKS, f"{name} had {expected}, and has {found} in group {group}")
+        self._step("slots imported", group, self._move.source, result.slots)
+
+    def recorded(self, meta: MetaMachine) -> None:
+        """Check the slot table after an entry of the meta group."""
+        table, move = meta.table, self._move
+        if table.version != self._table_version:
+            before, self._table, self._table_version = self._table, list(unpack_slots(table.groups)), table.version
+            changed = [slot for slot, group in enumerate(self._table) if group != before[slot]]
+            if any(self._table[slot] != self._watch.owners[slot] for slot in changed):
+                self._watch.violate(ONE_OWNER, f"table {table.version} gives away slots that have not been imported")
+            self._step("table changed", move.target, move.source, changed)
+        if meta.move is not None and meta.move.number != move.number:
+            move = self._move = meta.move
+            self._step("move recorded", move.source, move.target, move.slots)
+
+    def unsettled(self, wanted_groups: int) -> str | None:
+        """Return how the slots differ from what is wanted, or None if they do not."""
+        if self._in_transit or self._table != self._watch.owners:
+            return f"{self._move} has not ended"
+        counts = Counter(self._watch.owners)
+        is_even = max(counts.values()) - SLOTS // wanted_groups <= 1 and min(counts.values()) == SLOTS // wanted_groups
+        if not is_even or sorted(counts) != list(range(1, wanted_groups + 1)):
+            return f"{wanted_groups} groups are wanted, but the slots are {dict(counts)}"
+        return None
+
+
+def _marks_of(machine: LockMachine, name: str, since_ms: int) -> Marks:
+    """Return a name's marks, with their times counted from ``since_ms``."""
+    lock = row_of(machine, name)
+    marks = lock.marks.values() if lock is not None and lock.marks else ()
+    return {mark.kind: (mark.value, mark.until - since_ms if mark.until else None) for mark in marks}
