@@ -50,7 +50,7 @@ decode_move_log: Final = decoder(MoveLog)
 
 def owners_of(table: SlotTable) -> list[int]:
     """Return the group of each slot."""
-    return [owner for (owner,) in _OWNER.iter_unpack(table.groups)]
+    return list(struct.unpack(f"<{len(table.groups) // _OWNER.size}H", table.groups))
 
 
 def may_begin(log: MoveLog, move: Move) -> bool:
