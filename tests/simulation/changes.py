@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import itertools
 from collections.abc import Callable
+from functools import cache
 from typing import TYPE_CHECKING
 
 import msgspec
@@ -17,6 +18,7 @@ from holdfast_shard.node.old_copies import WRITES_FILE, OldCopy
 from tests.simulation.network import SERVICE
 from tests.simulation.plan import Change, Plan
 from tests.simulation.processes import NODE_PORT, NodeMachine
+from tests.simulation.tables import NarrowTables, even_table
 from tests.simulation.world import Violation
 
 if TYPE_CHECKING:
@@ -59,6 +61,7 @@ class Changes:
         self._logs = logs
         self._membership = logs.membership
         self._nodes = nodes
+        self._table = cache(NarrowTables(plan).table) if plan.narrow else even_table
         self._hosts = itertools.count(len(nodes) + 1)
         self._token: JoinToken | None = None
         self._waits_for = ""
@@ -238,7 +241,9 @@ class Changes:
 
     def _unsettled(self) -> str | None:
         membership = self._membership
-        return membership.unsettled(self._nodes) or self._logs.slots.unsettled(membership.layout.lock_groups)
+        return membership.unsettled(self._nodes) or self._logs.slots.unsettled(
+            self._table(membership.layout.lock_groups)
+        )
 
     # At the end.
 

@@ -163,6 +163,8 @@ class Plan:
     """The zones that the hosts get in turn."""
     changes: tuple[Change, ...] = ()
     ambushes: tuple[Ambush, ...] = ()
+    narrow: bool = False
+    """Whether group 1 has nearly all unused slots, so that few moves are needed (``tables.py``)."""
     old_claims: bool = False
     """Whether claims are sent as release 0.4.0 sends them, so that slots move only with ``--end-old-claims``."""
 

@@ -27,7 +27,7 @@ from holdfast.servers.formation import FormationFile
 from holdfast_router.dispatch.group import GroupDispatch
 from holdfast_router.dispatch.records import Outcome, PendingBatch
 from holdfast_router.http.connection import Exchange
-from holdfast_shard.formation import BUILT_IN_TENANT, VERSION_OF_LEVEL_1, Formation, new_formation
+from holdfast_shard.formation import BUILT_IN_TENANT, VERSION_OF_LEVEL_1, Formation, new_formation, pack_slots
 from holdfast_shard.machine import META_GROUP
 from tests.simulation.agents import with_agent
 from tests.simulation.ambushes import Ambushes
@@ -52,6 +52,7 @@ from tests.simulation.processes import (
 from tests.simulation.recipes.workload import Recipes
 from tests.simulation.restores import Disaster, drawn_circumstances
 from tests.simulation.seeds import REMOVALS
+from tests.simulation.tables import NarrowTables
 from tests.simulation.tunnels import TunnelMachine
 from tests.simulation.watch import NEIGHBOUR, Watch
 from tests.simulation.without_sdk import without_sdk
@@ -179,6 +180,8 @@ class Run:
             plan.nodes, plan.groups, plan.total, plan.level, plan.outage and plan.outage.group, plan.replicas,
             plan.meta_replicas,
         )  # fmt: skip
+        if plan.narrow:
+            formation = msgspec.structs.replace(formation, slots=pack_slots(NarrowTables(plan).table(plan.groups)))
         self.watch = Watch(world, formation)
         self.logs = Logs(self.watch, plan.total)
         self.nodes = [
@@ -250,6 +253,8 @@ class Run:
         if self.plan.changes:
             patches.enter_context(mock.patch("holdfast_shard.node.old_copies.EXCHANGE_S", 0.5))
             patches.enter_context(mock.patch("holdfast_shard.node.moves.RETRY_SLOT_S", 0.3))
+        if self.plan.narrow:
+            patches.enter_context(NarrowTables(self.plan).wanted())
         if self.plan.old_claims:
             patches.enter_context(mock.patch.multiple("holdfast.core.claim", FOLLOWS_TABLE=1, FOLLOWS_TABLE_UNHELD=0))
         if self.plan.outage is not None:  # It needs the replicas to stay where the formation has put them.

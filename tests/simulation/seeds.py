@@ -24,6 +24,7 @@ ZONES = (("a", "b", "c"), ("a", "a", "b", "c"), ("eu/a", "eu/a", "eu/b", "us/a",
 ZONES_SHARE = 0.4
 NODES_MAX = 6
 GROUPS = (1, 2, 3)
+NARROW_SHARE = 0.95
 OLD_CLAIMS_SHARE = 0.3
 CHANGES_MAX = 5
 CHANGE_KINDS = {
@@ -92,6 +93,7 @@ def make_plan(seed: int) -> Plan:
         replicas=replicas,
         changes=changes,
         ambushes=tuple(_ambush(chance, changes) for _ in range(chance.randint(2, 5))),
+        narrow=chance.random() < NARROW_SHARE,
         old_claims=chance.random() < OLD_CLAIMS_SHARE,
     )
 

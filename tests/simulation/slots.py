@@ -10,7 +10,6 @@ from collections.abc import Callable, Collection, Iterable
 from typing import TYPE_CHECKING, NamedTuple
 
 from holdfast.protocol.frames import MarkKind
-from holdfast.protocol.limits import SLOTS
 from holdfast.protocol.names import slot_of
 from holdfast_shard.formation import unpack_slots
 from holdfast_shard.machine import LockMachine, MetaMachine
@@ -133,14 +132,13 @@ class Slots:
             move = self._move = meta.move
             self._step("move recorded", move.source, move.target, move.slots)
 
-    def unsettled(self, wanted_groups: int) -> str | None:
-        """Return how the slots differ from what is wanted, or None if they do not."""
+    def unsettled(self, wanted: list[int]) -> str | None:
+        """Return how the groups' numbers of slots differ from those in the table ``wanted``, or None if they do not."""
         if self._in_transit or self._table != self._watch.owners:
             return f"{self._move} has not ended"
-        counts = Counter(self._watch.owners)
-        is_even = max(counts.values()) - SLOTS // wanted_groups <= 1 and min(counts.values()) == SLOTS // wanted_groups
-        if not is_even or sorted(counts) != list(range(1, wanted_groups + 1)):
-            return f"{wanted_groups} groups are wanted, but the slots are {dict(counts)}"
+        counts, expected = Counter(self._watch.owners), Counter(wanted)
+        if counts.keys() != expected.keys() or sorted(counts.values()) != sorted(expected.values()):
+            return f"the groups have {dict(counts)} slots instead of {dict(expected)}"
         return None
 
 

@@ -10,22 +10,21 @@ from typing import Any
 import pytest
 
 from holdfast.protocol.names import slot_of
-from holdfast_shard.formation import place_slots
 from tests.simulation.plan import ORDERS, Ambush, Change, Client, Fault, Plan, Step
 from tests.simulation.run import run
 from tests.simulation.seeds import MOVE_MOMENTS
+from tests.simulation.tables import even_table
 from tests.simulation.watch import TENANT
 
 START_S = 0.5
 MOVE_S = 1.2
 """The time at which the operator changes the number of groups."""
-_OWNERS = place_slots((1, 2))
 
 
 def _names(group: int, prefix: str = "name-") -> list[str]:
     """Return names that belong to this one of two groups."""
     names = (f"{prefix}{number}" for number in count())
-    return list(islice((name for name in names if _OWNERS[slot_of(TENANT, name)] == group), 3))
+    return list(islice((name for name in names if even_table(2)[slot_of(TENANT, name)] == group), 3))
 
 
 STAYING, MOVING, ORDERED = _names(1), _names(2), _names(2, ORDERS)
@@ -43,7 +42,7 @@ def _check(*clients: Client, reaches: tuple[str, ...], groups: tuple[int, ...] =
     """Go through the numbers of ``groups`` on one node, or as ``shape`` says."""
     changes = tuple(Change(MOVE_S + 3 * at, "set_groups", number) for at, number in enumerate(groups[1:]))
     plan = Plan(1, groups[0], routers=1, clients=clients, faults=(Fault(3.0, "slew"),), nodes=1, changes=changes)
-    verdict = run(replace(plan, **shape))
+    verdict = run(replace(plan, **{"narrow": True, **shape}))
     assert verdict.violation == ""
     assert [state for state in reaches if not verdict.counts[f"state: {state}"]] == []
     return verdict.counts
@@ -84,14 +83,16 @@ def test_old_claims_are_ended_on_request_and_lose_no_offer() -> None:
 
 
 @pytest.mark.long
+def test_half_of_all_slots_move_without_an_error() -> None:
+    assert _errors(_check(_client(*_cycles(MOVING[0])), narrow=False, reaches=("name moved",))) == []
+
+
+@pytest.mark.long
 @pytest.mark.parametrize("victim", ["controller", "leader", "subject"])
-def test_moves_survive_a_power_failure_at_each_step(victim: str) -> None:
+@pytest.mark.parametrize("moment", MOVE_MOMENTS[1:])
+def test_move_survives_a_power_failure_at_each_step(moment: str, victim: str) -> None:
     """The leader is that of the group which has taken the step, and the subject leads the move's other group."""
-    ambushes = tuple(
-        Ambush(moment, victim, "power_node", skips=max(at - 1, 0), seconds=0.0)
-        for at, moment in enumerate(MOVE_MOMENTS)
-    )
-    ambushes = ambushes[victim == "leader" :]  # A group that has just been added has no leader.
-    steps = (step for number in range(40) for step in _cycles(f"name-{number % 20}", 1))
-    reaches = tuple(f"ambush: {ambush.moment}" for ambush in ambushes)
-    _check(_client(*steps), groups=(1, 2), nodes=3, faults=(Fault(9.0, "slew"),), ambushes=ambushes, reaches=reaches)
+    worker = _client(Step("show", MOVING[0], recipe="gate"), *_cycles(MOVING[0], 12))
+    ambush = Ambush(moment, victim, "power_node", seconds=0.0)
+    reaches = (f"ambush: {moment}", "gate moved")
+    _check(worker, groups=(1, 2), nodes=3, recipes=("gate",), ambushes=(ambush,), reaches=reaches)

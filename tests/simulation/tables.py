@@ -1,0 +1,55 @@
+"""Slot tables in which group 1 has nearly all slots, so that adding or draining a group takes only a few moves.
+
+An even table needs 64 moves, nearly all of slots that no client uses. That would triple the cost of a run.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from functools import cache
+from unittest import mock
+
+from holdfast.protocol.layout import Layout
+from holdfast.protocol.limits import SLOTS
+from holdfast.protocol.names import slot_of
+from holdfast_shard.formation import place_slots
+from tests.simulation.plan import Plan
+from tests.simulation.watch import TENANT
+
+UNUSED_EVERY = 64
+"""The interval of the unused slots that are spread as well, so that a change still takes more than one move."""
+
+
+@cache
+def even_table(groups: int) -> list[int]:
+    return place_slots(range(1, groups + 1))
+
+
+class NarrowTables:
+    """Spreads the slots of a plan's names as usual, and leaves most others in group 1."""
+
+    def __init__(self, plan: Plan) -> None:
+        steps = [step for client in plan.clients for worker in client.workers for step in worker]
+        names = {name for step in steps for name in (step.name, f"{step.name} of all agents", *step.names)}
+        self._spread = {slot_of(TENANT, name) for name in names}.union(range(0, SLOTS, UNUSED_EVERY))
+
+    def table(self, groups: int) -> list[int]:
+        return [owner if slot in self._spread else 1 for slot, owner in enumerate(even_table(groups))]
+
+    @contextmanager
+    def wanted(self) -> Iterator[None]:
+        """Make the controller aim for these tables."""
+        table = cache(self.table)
+        counts = cache(lambda groups: Counter(table(groups)))
+
+        def wanted_slots(layout: Layout, present: Mapping[int, int]) -> dict[int, int]:
+            groups = range(1, max(layout.lock_groups + 1, len(layout.groups)))
+            return {group: counts(layout.lock_groups)[group] for group in groups}
+
+        with (
+            mock.patch.object(Layout, "wanted_slots", wanted_slots),
+            mock.patch("holdfast_shard.node.slot_planning._suggestions", table),
+        ):
+            yield
