@@ -18,6 +18,7 @@ from holdfast_shard.machine.work import Work
 from .mutant import Mutant, Promise, Selection, patch
 
 _MOVES = Selection(("tests/shard/machine/test_moves.py",))
+_SIMULATED = Selection(("tests/simulation/test_slot_moves.py",))
 _REAL = {name: getattr(Moves, name) for name in ("_counters", "_marks", "_pack", "_pause")}
 _READ_ONE = LockMachine._read_one
 
@@ -94,18 +95,18 @@ def _refuses_history(self, tenant, client, batch, slot, at, budget):
     return _READ_ONE(self, tenant, client, batch, slot, at, budget)
 
 
-def _mutant(name, breaks, apply):
-    return Mutant(name, breaks, apply, (_MOVES,))
+def _mutant(name, breaks, apply, *first):
+    return Mutant(name, breaks, apply, (*first, _MOVES))
 
 
 MUTANTS = (
     _mutant(
         "a hold does not pin its slot", Promise.ONE_HOLDER,
-        _pins_unless(lambda lock: lock.held and not isinstance(lock.held, DelegatedHold)),
+        _pins_unless(lambda lock: lock.held and not isinstance(lock.held, DelegatedHold)), _SIMULATED,
     ),
     _mutant(
         "a delegated hold does not pin its slot", Promise.ONE_HOLDER,
-        _pins_unless(lambda lock: isinstance(lock.held, DelegatedHold)),
+        _pins_unless(lambda lock: isinstance(lock.held, DelegatedHold)), _SIMULATED,
     ),
     _mutant(
         "a negative cache entry does not pin its slot", Promise.FRESH_READS,
@@ -128,8 +129,11 @@ MUTANTS = (
         patch(Moves, "_counters", _counts_first_tokens),
     ),
     _mutant("an export has no stamp", Promise.TOKENS_RISE, patch(Moves, "_stamp", lambda _: 0)),
-    _mutant("marks do not move", Promise.GATE, patch(Moves, "_marks", lambda *_: [])),
-    _mutant("marks move with the source's deadlines", Promise.WINDOW, patch(Moves, "_marks", _marks_with_deadlines)),
+    _mutant("marks do not move", Promise.GATE, patch(Moves, "_marks", lambda *_: []), _SIMULATED),
+    _mutant(
+        "marks move with the source's deadlines", Promise.WINDOW, patch(Moves, "_marks", _marks_with_deadlines),
+        _SIMULATED,
+    ),
     _mutant("offers lose their order in a move", Promise.IN_ORDER, patch(Moves, "_marks", _marks_unordered)),
     _mutant("exported offers stay listed", Promise.ONE_HOLDER, _within("_give_up", LockTable, "_unlist", _nothing)),
     _mutant("imported offers wake no claims", Promise.WORK, patch(Moves, "_serve_offers", _nothing)),

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from pathlib import Path
 from random import Random
 
@@ -35,6 +36,13 @@ def test_mutant_names_are_unique_and_their_test_files_exist() -> None:
 def test_there_is_a_mutant_for_every_guarantee_and_every_known_pysyncobj_defect() -> None:
     broken = {each.breaks for each in MUTANTS}
     assert broken == {*Promise, *(row.name for row in ROWS)}
+
+
+def test_table_of_guards_in_the_docs_names_existing_mutants() -> None:
+    section = (ROOT / "docs/internals/testing.md").read_text().partition("### Guards of a changing cluster")[2]
+    names = re.findall(r'"([^"]+)"', section.partition("\n## ")[0])
+    assert names
+    assert set(names) <= {each.name for each in MUTANTS}
 
 
 @pytest.mark.parametrize("each", SAMPLE, ids=lambda each: each.name)
