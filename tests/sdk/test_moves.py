@@ -126,6 +126,17 @@ async def test_claim_sent_with_an_outdated_table_starts_over(service, client, ot
     assert not client._link.core.on_table
 
 
+async def test_try_any_that_stays_postponed_names_the_cause(service, client):
+    service.hand_over(A, NEW)
+    trying = asyncio.ensure_future(client.try_any([A]))
+    core = client._link.core
+    await until(lambda: service.count(1, Kind.CLAIM) and not core.busy)
+    clock = core.clock
+    core.clock = lambda: clock() + core.timeout_ms
+    with pytest.raises(holdfast.Unavailable, match="is moving to another shard group"):
+        await soon(trying)
+
+
 async def test_claim_that_the_group_cancels_is_sent_again(service, client):
     claiming = await waiting(service, client.claim_any(prefix="jobs/"), 1, 2)
     group = client._link.core.group(1)

@@ -171,17 +171,14 @@ class Claiming(Recipe):
         skipped: list[_Request] = []
         for request in requests:
             (skipped if self._is_skipped(request.group) else promising).append(request)
-        try:
-            if limit.only_tries:
-                await self._try_each(parallel, routing, promising + skipped, limit)
+        if limit.only_tries:
+            await self._try_each(parallel, routing, promising + skipped, limit)
+            return
+        if len(requests) > 1:
+            with contextlib.suppress(LockTimeout, Unavailable, Throttled, QuotaExceeded):
+                await self._try_each(parallel, routing, promising, limit)
                 return
-            if len(requests) > 1:
-                with contextlib.suppress(LockTimeout, Unavailable, Throttled, QuotaExceeded):
-                    await self._try_each(parallel, routing, promising, limit)
-                    return
-            await self._wait_in_all(parallel, routing, limit)
-        except Unavailable as error:
-            raise Unavailable(f"could not claim {self._name!r}; nothing is held: {core.trouble}") from error
+        await self._wait_in_all(parallel, routing, limit)
 
     async def _try_each(
         self, parallel: Parallel, routing: _Routing, requests: list[_Request], limit: WaitLimit
@@ -206,7 +203,7 @@ class Claiming(Recipe):
                     del attempts[attempt]
                     attempt.hold.give_up()
                     if not isinstance(attempt.error, LockTimeout):
-                        failure = failure or _failure_of(attempt)
+                        failure = failure or self._failure_of(attempt)
                     elif isinstance(attempt.hold, ClaimHold):
                         self._skip(attempt.hold.group, EMPTY_MS)
                         untried += attempt.hold.unsure
@@ -240,7 +237,7 @@ class Claiming(Recipe):
                 if ended is None:
                     await parallel.change()
                     continue
-                error = _failure_of(ended)
+                error = self._failure_of(ended)
                 if isinstance(error, LockTimeout):
                     if limit.seconds is not None:
                         raise LockTimeout(self._name, limit.seconds)
@@ -260,6 +257,14 @@ class Claiming(Recipe):
         options = replace(self._options or Options(), cursor="\n".join(request.names))
         prefix = self._choice.prefix or _common_prefix(request.names)
         return ClaimHold(self._step_link.core, request.group, prefix, self._ttl_ms, wait_ms, options)
+
+    def _failure_of(self, attempt: Attempt) -> BaseException:
+        hold, error = attempt.hold, attempt.error
+        if isinstance(error, Unavailable) and not hold.was_postponed:
+            failure = Unavailable(f"could not claim {self._name!r}; nothing is held: {hold.core.trouble}")
+            failure.__cause__ = error
+            return failure
+        return error or LockLost(hold.name, hold.token, hold.reason, hold.text)
 
     def _keep_one(self, attempts: _Attempts) -> bool:
         held = [attempt.hold for attempt in attempts if attempt.is_held]
@@ -294,11 +299,6 @@ def _give_up(attempts: _Attempts, requests: list[_Request]) -> None:
 def _common_prefix(names: tuple[str, ...]) -> str:
     lowest, highest = min(names), max(names)
     return lowest[: next((at for at, letter in enumerate(lowest) if letter != highest[at]), len(lowest))]
-
-
-def _failure_of(attempt: Attempt) -> BaseException:
-    hold = attempt.hold
-    return attempt.error or LockLost(hold.name, hold.token, hold.reason, hold.text)
 
 
 def _can_go_on(error: BaseException, attempts: _Attempts) -> bool:
