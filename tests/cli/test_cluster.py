@@ -115,6 +115,11 @@ def test_no_wait_returns_once_the_change_is_recorded(router):
     ("response", "code", "message"),
     [
         (GROWING, 75, "group 1 needs node 3; the cluster continues by itself"),
+        (
+            replace(GROWING, waiting=[*[Waiting(1, "catching_up", "busy")] * 4, *GROWING.waiting]),
+            75,
+            "3; busy; busy; '",
+        ),
         (Unavailable("no router responded"), 69, "no router responded"),
         (KeyboardInterrupt(), 130, "follow it with 'holdfast cluster wait'"),
     ],

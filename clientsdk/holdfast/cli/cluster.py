@@ -27,6 +27,7 @@ from .output import Json, day, duration, note, print_json, print_rows, printable
 TIMEOUT: Final = "10m"
 UPDATE_S: Final = 2.0
 """The shortest time between two lines of progress about the same subject."""
+OBSTACLES_NAMED_MAX: Final = 3
 GOES_ON: Final = "the cluster continues by itself: follow it with 'holdfast cluster wait'"
 
 Timeout = Annotated[str, typer.Option(metavar="DURATION", help="How long to wait for the cluster to settle.")]
@@ -190,7 +191,10 @@ def _wait(timeout_s: float, progress: _Progress, *, as_json: bool) -> ClusterInf
         raise
     _print_result(state, as_json=as_json)
     if not state.settled:
-        obstacles = "".join(f"{_obstacle(each)}; " for each in state.waiting)
+        worst_first = sorted(state.waiting, key=lambda each: each.reason == "catching_up")
+        obstacles = "".join(f"{_obstacle(each)}; " for each in worst_first[:OBSTACLES_NAMED_MAX])
+        if len(worst_first) > OBSTACLES_NAMED_MAX:
+            obstacles += f"'holdfast cluster show' lists {len(worst_first) - OBSTACLES_NAMED_MAX} more; "
         raise Stop(Exit.NOT_HAD, f"not settled after {duration(timeout_s * 1000)}: {obstacles}{GOES_ON}")
     return state
 
