@@ -8,6 +8,7 @@ reordered (``docs/internals/quotas.md``). This module is part of the meta machin
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from itertools import islice
 
 import msgspec
 
@@ -21,6 +22,7 @@ RESOURCES = 3
 _HELD, _SESSIONS = 0, 2
 FLOOR_MAX = 1024
 """The most quota that is kept for a group that does not use it. This is enough for the largest lock set."""
+_EXAMINED_MAX = 50
 
 Amounts = tuple[int, int, int]
 NOTHING: Amounts = (0, 0, 0)
@@ -210,14 +212,18 @@ class QuotaShares:
             for tenant, shares in self._shares.items():
                 if group in shares:
                     shares[group].version += 1
-                share = shares.setdefault(group, Share(NOTHING))
+                else:
+                    shares[group] = Share(NOTHING)
                 if group in drained:
-                    share.target[:_SESSIONS] = NOTHING[:_SESSIONS]
+                    shares[group].target[:_SESSIONS] = NOTHING[:_SESSIONS]
                 self._unreported[group][tenant] = None
 
     def is_supplied(self, group: int) -> bool:
-        """Return whether a group that awaits its first slot has confirmed its shares, and no larger ones are due."""
-        pending = {tenant for tenants in self._unreported.values() for tenant in tenants}
+        """Return whether a group that awaits its first slot has confirmed its shares, and no larger ones are due.
+
+        Of the shares that other groups have yet to confirm, only the oldest are examined.
+        """
+        pending = {tenant for tenants in self._unreported.values() for tenant in islice(tenants, _EXAMINED_MAX)}
         return not self._unreported[group] and not any(self._is_starving(tenant, [group]) for tenant in pending)
 
     def _is_starving(self, tenant: int, groups: Collection[int]) -> bool:

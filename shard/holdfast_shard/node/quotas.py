@@ -11,6 +11,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Callable, Iterable, Mapping
+from itertools import islice
 
 import msgspec
 
@@ -36,6 +37,9 @@ GATHER_S = 0.005
 RETRY_S = 1.0
 """The time after which a report or quota share that has had no effect is sent again."""
 USES_PER_ENTRY_MAX = 2000
+SHARES_PER_ROUND_MAX = 4000
+"""The most shares that the balancer examines for sending at once, and that the reports in one log entry can change.
+A report can change the tenant's share in every group, and all tenants are reported when a group is added."""
 SHARES_PER_REQUEST_MAX = 1000
 
 log = logging.getLogger("holdfast.node")
@@ -229,15 +233,18 @@ class QuotaBalancer:
         by_group: dict[int, list[Usage]] = {}
         count = 0
         # Nothing can be proposed during a leadership transfer.
-        room = USES_PER_ENTRY_MAX if self._leads_here(META_GROUP) else 0
+        room = self._tenants_per_round() if self._leads_here(META_GROUP) else 0
         for key, use in list(self._usages.items()):
+            if count >= room:
+                break
             if not quota_shares.is_news(key[0], use):
                 del self._usages[key]
                 self._proposed.pop(key, None)
-            elif count < room and self._is_due(self._proposed.get(key), use, now):
+                continue
+            count += 1  # Reports that are on their way count too, because they may end up in the same entry.
+            if self._is_due(self._proposed.get(key), use, now):
                 self._proposed[key] = (use, now)
                 by_group.setdefault(key[0], []).append(use)
-                count += 1
         if by_group:
             reports = [Options(change=encode(Report(group, uses))) for group, uses in by_group.items()]
             self._send_to_leader(META_GROUP, Kind.REPORT, reports)
@@ -248,7 +255,7 @@ class QuotaBalancer:
         unreported: set[tuple[int, int]] = set()
         for group in quota_shares.groups:
             due: list[QuotaShare] = []
-            for quota_share in quota_shares.unreported(group):
+            for quota_share in islice(quota_shares.unreported(group), self._tenants_per_round()):
                 key = (group, quota_share.tenant)
                 unreported.add(key)
                 if self._is_due(self._carried.get(key), quota_share.version, now) and self._reaches(group):
@@ -260,6 +267,9 @@ class QuotaBalancer:
         self._carried = {key: sent for key, sent in self._carried.items() if key in unreported}
         if unreported:
             self._wake(RETRY_S)
+
+    def _tenants_per_round(self) -> int:
+        return min(max(SHARES_PER_ROUND_MAX // len(self._machine.quota_shares.groups), 1), USES_PER_ENTRY_MAX)
 
     @staticmethod
     def _is_due(sent: tuple[object, float] | None, what: object, now: float) -> bool:

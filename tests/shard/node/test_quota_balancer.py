@@ -1,0 +1,66 @@
+"""The quota balancer of a node that leads all groups, when groups are added to a cluster with many tenants."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from types import SimpleNamespace
+
+from holdfast.protocol.frames import decode_group_request
+from holdfast.protocol.levels import HARDENED
+from holdfast.protocol.tenants import Quotas
+from holdfast_shard.machine import META_GROUP
+from holdfast_shard.machine.quota_shares import NOTHING, QuotaShares, Report, Usage, decode_report
+from holdfast_shard.node import quotas
+
+TENANTS, GROUPS = 100, 6
+
+
+class Leader:
+    """The services of all groups. Each turn applies everything that was written since the last one."""
+
+    def __init__(self):
+        limits = Quotas(**dict.fromkeys(Quotas.__struct_fields__, 1200))
+        self.shares = QuotaShares([1, 2], dict.fromkeys(range(1, TENANTS + 1), limits))
+        self.shares.follow(set(range(3, GROUPS + 1)), set())
+        self.machine = SimpleNamespace(quota_shares=self.shares, applied_index=0, level=HARDENED)
+        self.written = {group: [] for group in range(GROUPS + 1)}
+        services = {group: SimpleNamespace(leads=True, write=each.append) for group, each in self.written.items()}
+        self.balancer = quotas.QuotaBalancer(
+            None, 1, self.machine, SimpleNamespace(ready=True), services, tls=None,
+            members=SimpleNamespace(book=SimpleNamespace(current={})), on_input=bool, on_leading=bool, on_link=None,
+            now=time.monotonic,
+        )  # fmt: skip
+
+    def take(self, group):
+        requests, self.written[group][:] = list(self.written[group]), []
+        return [option for each in requests for option in decode_group_request(each.body)[0].batch.options.values()]
+
+    def turn(self):
+        """Return the most tenants that one group had to handle."""
+        reports = [decode_report(option.change) for option in self.take(META_GROUP)]
+        counts = [sum(len(report.uses) for report in reports)]
+        for report in reports:
+            self.shares.report(report, HARDENED)
+        for group in self.shares.groups:
+            shares = [option.quota_share for option in self.take(group)]
+            counts.append(len(shares))
+            self.balancer.report(Report(group, [Usage(each.tenant, each.version, NOTHING, NOTHING) for each in shares]))
+        self.machine.applied_index += 1
+        self.balancer.after_turn()
+        return max(counts)
+
+
+async def test_added_groups_get_their_shares_in_bounded_entries(monkeypatch):
+    monkeypatch.setattr(quotas, "GATHER_S", 0)
+    monkeypatch.setattr(quotas, "SHARES_PER_ROUND_MAX", 20 * GROUPS)
+    leader, largest = Leader(), 0
+    shares = leader.shares
+    async with asyncio.timeout(60):
+        while any(next(shares.unreported(group), None) for group in shares.groups):
+            largest = max(largest, leader.turn())
+            await asyncio.sleep(0.001)
+    leader.balancer.close()
+    assert largest == 20
+    assert all(shares.is_supplied(group) for group in shares.filling)
+    assert min(shares.quota_share(TENANTS, group).held for group in shares.groups) >= 1200 // GROUPS // 4
