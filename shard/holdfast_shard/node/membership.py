@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Collection, Iterable, Mapping
+from typing import Final
 
 from holdfast.protocol.cluster import Waiting
 from holdfast.protocol.layout import GroupLayout, Layout
@@ -17,8 +18,11 @@ from ..machine import META_GROUP
 from ..machine.layout import Added, Committed, Joined, Record, Wanted, Zoned
 from ..machine.move_records import MoveStatus
 from .control_messages import Configure, NodeReport, ReplicaReport, Transfer
-from .placement import MOVES_MAX, place, wanted_size
+from .placement import place, wanted_size
 from .planning import find_leaders, has_caught_up, replicas_by_group
+
+GROUPS_ADDED_MAX: Final = 4
+"""The most groups that one log entry adds. Each needs a quota share for every tenant."""
 
 
 class MembershipPlan:
@@ -56,7 +60,7 @@ class MembershipPlan:
         self._record_zones()
         if self.records:
             return  # The placement must take the new zones into account.
-        new = range(len(self._layout.groups), self._layout.lock_groups + 1)[: MOVES_MAX if may_add else 0]
+        new = range(len(self._layout.groups), self._layout.lock_groups + 1)[: GROUPS_ADDED_MAX if may_add else 0]
         placement = self._place(new, keep=is_placed and not new)
         self._add_groups({group: placement[group] for group in new})
         for group in self._layout.groups:
@@ -93,6 +97,11 @@ class MembershipPlan:
             if len(nodes) < layout.replicas:
                 need = f"group {group} needs {layout.replicas} nodes to be added{self._silent(layout.staying)}"
                 self.waiting.append(Waiting(group, "node_down", need))
+                return
+            # After a restart, such a node votes only once it has heard from a leader, which the group may never get.
+            if fresh := [node for node in sorted(nodes) if self._reports[node].is_fresh]:
+                need = f"group {group} is added when node {fresh[0]}, whose disk was replaced, has caught up"
+                self.waiting.append(Waiting(group, "catching_up", need))
                 return
             self.records.append(Added(group, {node: self._reports[node].identity for node in sorted(nodes)}))
 
