@@ -26,7 +26,10 @@ log = logging.getLogger("holdfast.router")
 
 
 class Seeker:
-    """Asks the nodes at some addresses for the addresses of all nodes, for as long as ``is_lost`` returns true."""
+    """Asks the nodes at some addresses for the addresses of all nodes.
+
+    It does so for as long as the router has no connection to any node, or ``is_lost`` returns true.
+    """
 
     def __init__(
         self,
@@ -45,7 +48,7 @@ class Seeker:
 
     async def _seek(self, address: str) -> None:
         while True:
-            if self._is_lost():
+            if self._node_connections.alone or self._is_lost():
                 await self._search(address)
             await asyncio.sleep(CHECK_S if self._node_connections.alone else PATIENCE_S)
 
