@@ -314,7 +314,8 @@ class Membership:
                 if node not in voters and (phase is not None or files):
                     return f"node {node} still has {files or 'a replica'} of group {group}"
         zones = {each.number: each.zone for each in nodes}
-        return better_placement({group: self.voters(group) for group in self._groups}, zones) or self._strays(nodes)
+        placement = {group: self.voters(group) for group in self._groups}
+        return better_placement(placement, zones, self.layout.lock_groups) or self._strays(nodes)
 
     def _strays(self, nodes: list[NodeMachine]) -> str | None:
         """Describe a leader that is outside the leader zone, although its group has a voter there."""
