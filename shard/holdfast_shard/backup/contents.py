@@ -168,7 +168,7 @@ class GroupMarks:
             self.last_orders = self.last_orders + source.last_orders
 
     def __iter__(self) -> Iterator[tuple[int, list[LockRow]]]:
-        """Yield a slot and some of its rows. They are free locks that have marks."""
+        """Yield a slot and some of its rows that have marks. Only their tenants, names and marks count."""
         for slot, sources in self._slots.items():
             batches = (rows for source in sources for rows in self._rows(source, slot))
             for rows in batches if len(sources) == 1 else _merged(batches):
@@ -183,7 +183,7 @@ class GroupMarks:
         for offset in source.survey.locks.get(slot, ()):
             with decoding(self._backup, source.survey.part.group):
                 found = _decode_locks(decode_piece(self._backup.chunk_at(offset))[2])
-            rows = [_free(row.tenant, row.name, row.marks) for row in found if row.marks]
+            rows = [row for row in found if row.marks]
             if later_ms or before:
                 _shift(rows, later_ms, before)
             yield rows
@@ -194,11 +194,12 @@ class GroupMarks:
             if mark.slot == slot:
                 until = self.clock + mark.remaining_ms if mark.remaining_ms else 0
                 order = before[mark.tenant] + position if mark.kind == OFFER else 0
-                rows.append(_free(mark.tenant, mark.name, (MarkRow(mark.kind, mark.value, until, order),)))
+                rows.append(free_row(mark.tenant, mark.name, (MarkRow(mark.kind, mark.value, until, order),)))
         return rows
 
 
-def _free(tenant: int, name: str, marks: tuple[MarkRow, ...]) -> LockRow:
+def free_row(tenant: int, name: str, marks: tuple[MarkRow, ...]) -> LockRow:
+    """Return the row of a lock that has marks, and neither holders nor waiters."""
     return LockRow(tenant, name, 0, 0, [], [], marks)
 
 
@@ -225,6 +226,6 @@ def _merged(batches: Iterable[list[LockRow]]) -> Iterator[list[LockRow]]:
             marks = names.setdefault((row.tenant, row.name), {})
             for mark in row.marks:
                 marks[mark.kind] = max(marks.get(mark.kind, mark), mark, key=rank)
-    rows = [_free(*name, tuple(marks[kind] for kind in sorted(marks))) for name, marks in names.items()]
+    rows = [free_row(*name, tuple(marks[kind] for kind in sorted(marks))) for name, marks in names.items()]
     for at in range(0, len(rows), CHUNK_ROWS):
         yield rows[at : at + CHUNK_ROWS]

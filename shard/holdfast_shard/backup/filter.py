@@ -15,7 +15,7 @@ from holdfast.protocol.levels import CLIENTS_PER_SECOND_BITS, TOKENS_PER_SECOND_
 
 from ..machine.rows import OFFER
 from ..machine.snapshot import GLOBALS, LOCKS, GlobalsRow, Head, LockRow, MarkRow, TenantRow
-from .contents import Contents
+from .contents import Contents, free_row
 
 
 def is_unlisted(mark: MarkRow) -> bool:
@@ -66,10 +66,10 @@ class RestoredGroup:
 
 
 def _enlisted(rows: Iterable[LockRow], tenants: Container[int], last_orders: Counter[int]) -> Iterator[LockRow]:
-    """Yield the rows of these tenants. Offers that were being worked on go behind the other offers."""
+    """Yield the rows of these tenants as free locks. Offers that were being worked on go behind the others."""
     for row in rows:
         if row.tenant in tenants:
             for mark in filter(is_unlisted, row.marks):
                 last_orders[row.tenant] += 1
                 mark.order = last_orders[row.tenant]
-            yield row
+            yield free_row(row.tenant, row.name, row.marks)
