@@ -160,7 +160,8 @@ class Disaster:
         self._passed: dict[str, int] = {}
         self._ran: list[str] = []
 
-    def check(self) -> None:
+    def check(self, before_backup: Callable[[], None] = lambda: None) -> list[NodeMachine]:
+        """Run the whole scenario, and return the nodes of the restored cluster."""
         world, program = self._world, partial(_Program, self._watch, routers=self._routers, key=self._key)
         cut_off, connected, newcomer = program("cut-off"), program("connected"), program("newcomer")
         for each in (cut_off, connected):
@@ -168,6 +169,7 @@ class Disaster:
         if self._has_marks:
             cut_off.do(_until_answered(partial(cut_off.client.offer, *OFFERS)))
             cut_off.do(cut_off.claim())
+        before_backup()
         with TemporaryDirectory() as folder:
             self._back_up(Path(folder) / "backup")
             for each in (cut_off, connected):
@@ -186,6 +188,9 @@ class Disaster:
             raise Violation("replicas agree", f"after the restore: {logs.settled(self._nodes)}")
         logs.compare_rows(self._nodes)
         world.count("state: restored")
+        for each in (cut_off, connected, newcomer):
+            each.machine.kill()
+        return self._nodes
 
     async def _work(self, program: _Program, when: str) -> None:
         name = f"restore: {when} of {program.machine.host}"

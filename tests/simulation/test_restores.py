@@ -2,15 +2,21 @@
 
 from __future__ import annotations
 
+from collections import Counter
+from collections.abc import Iterator
+from contextlib import contextmanager
+
 import pytest
 
 from holdfast.protocol.levels import COORDINATING, NEWEST, OLDEST
+from holdfast_shard.machine.slot_moves import owners_of
 from tests.simulation.plan import Plan
 from tests.simulation.restores import DAY_S, Circumstances, Disaster
 from tests.simulation.run import KEY, Run
 
 
-def _check(how: Circumstances, *, level: int = NEWEST, old_nodes_ahead_s: float = 0.0) -> None:
+@contextmanager
+def _running(level: int = NEWEST, old_nodes_ahead_s: float = 0.0) -> Iterator[Run]:
     run = Run(Plan(1, groups=2, routers=1, clients=(), faults=(), level=level, upgrades=False))
     try:
         with run.simulated():
@@ -19,9 +25,19 @@ def _check(how: Circumstances, *, level: int = NEWEST, old_nodes_ahead_s: float 
             for machine in (*run.nodes, *run.routers):
                 machine.start()
             run.world.run(2.0)
-            Disaster(run.logs, run.nodes, run.routers, KEY, how).check()
+            yield run
     finally:
         run.world.dispose()
+
+
+def _check(how: Circumstances, *, level: int = NEWEST, old_nodes_ahead_s: float = 0.0) -> None:
+    with _running(level, old_nodes_ahead_s) as run:
+        Disaster(run.logs, run.nodes, run.routers, KEY, how).check()
+
+
+def _newest(nodes, group: int):
+    machines = [each.node.engine.machines[group] for each in nodes if group in each.node.engine.machines]
+    return max(machines, key=lambda machine: machine.applied_index)
 
 
 def test_restore_with_slow_clocks_repeats_no_holder_token_or_job_and_loses_no_offer() -> None:
@@ -42,3 +58,32 @@ def test_restored_cluster_stays_closed_through_a_power_failure() -> None:
 @pytest.mark.parametrize("level", [OLDEST, COORDINATING])
 def test_backup_of_an_older_level_is_restored_and_later_jobs_rerun_on_request(level: int) -> None:
     _check(Circumstances(rerun_windows=True), level=level)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(("groups", "has_imported"), [(3, False), (1, True)], ids=["exported", "imported"])
+def test_backup_from_the_middle_of_a_move_is_restored_and_the_change_goes_on(groups: int, has_imported: bool) -> None:
+    with _running() as run:
+        world = run.world
+
+        def is_at_the_step() -> bool:
+            move = _newest(run.nodes, 0).move
+            if move is None or move.number < 30:
+                return False
+            done = [
+                _newest(run.nodes, group).move_status().last.move == move.number for group in (move.source, move.target)
+            ]
+            return done == [True, has_imported]
+
+        def begin_the_change() -> None:
+            run.operator.start()
+            run.operator.spawn(run.operator.insist({"type": "cluster.set", "groups": groups}), "setting the groups")
+            assert world.run(world.now + 30, is_at_the_step)
+
+        nodes = Disaster(run.logs, run.nodes, run.routers, KEY, Circumstances()).check(begin_the_change)
+
+        def has_even_slots() -> bool:
+            counts = Counter(owners_of(_newest(nodes, 0).table))
+            return len(counts) == groups and max(counts.values()) - min(counts.values()) <= 1
+
+        assert any(world.run(world.now + 1) or has_even_slots() for _ in range(90))
