@@ -50,6 +50,8 @@ BEGUN_FILE = "begun"
 FRESH_FILE = "fresh"
 """A marker file in the data directory of a node whose disk was replaced. It is removed when the node's replicas have
 caught up."""
+CAUGHT_UP_PREFIX = "caught-up-"
+"""The start of the name of a marker file. The rest is a group in which the node may vote although it is still fresh."""
 LAYOUT_PREFIX = "layout-"
 """The start of the name of a marker file. The rest is the highest version of the layout that the node has acted on."""
 GROUPS_MAX = 4096
@@ -364,12 +366,28 @@ def note_caught_up(disk: Disk) -> None:
     with suppress(FileNotFoundError):
         disk.remove(FRESH_FILE)
     disk.sync_directory()
+    for group in caught_up_groups(disk):
+        disk.remove(f"{CAUGHT_UP_PREFIX}{group}")
+
+
+def note_group_caught_up(disk: Disk, group: int) -> None:
+    """Record that a replacement node may vote in this group even after a restart, whatever its other groups do."""
+    disk.write_atomic(f"{CAUGHT_UP_PREFIX}{group}", b"")
+
+
+def caught_up_groups(disk: Disk) -> set[int]:
+    """Return the groups that :func:`note_group_caught_up` has recorded."""
+    return _numbers_after(CAUGHT_UP_PREFIX, disk)
+
+
+def _numbers_after(prefix: str, disk: Disk) -> set[int]:
+    endings = (name.removeprefix(prefix) for name in disk.names() if name.startswith(prefix))
+    return {int(ending) for ending in endings if ending.isdecimal()}
 
 
 def layout_version(disk: Disk) -> int:
     """Return the highest version of the layout that the node has acted on, or 0 if it knows only the genesis."""
-    endings = (name.removeprefix(LAYOUT_PREFIX) for name in disk.names() if name.startswith(LAYOUT_PREFIX))
-    return max((int(ending) for ending in endings if ending.isdecimal()), default=0)
+    return max(_numbers_after(LAYOUT_PREFIX, disk), default=0)
 
 
 def note_layout_version(disk: Disk, version: int) -> None:

@@ -23,6 +23,7 @@ from holdfast.servers.formation import FormationError
 from .formation import (
     FRESH_FILE,
     Formation,
+    caught_up_groups,
     create_directory,
     fill_directory,
     layout_version,
@@ -118,7 +119,10 @@ class Replacement:
         return [f"{problem}: {_RESTORE}"]
 
     def _able_to_vote(self, group: GroupLayout) -> list[int]:
-        return [node for node in group.voters if node in self._disks and not self._disks[node].exists(FRESH_FILE)]
+        disks = {node: self._disks[node] for node in group.voters if node in self._disks}
+        return [
+            node for node, disk in disks.items() if not disk.exists(FRESH_FILE) or group.group in caught_up_groups(disk)
+        ]
 
     def _about_absent_nodes(self) -> str:
         return (

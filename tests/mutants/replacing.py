@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from holdfast_shard.node.engine_loop import EngineLoop
 from holdfast_shard.node.process import Node
 from holdfast_shard.replacement import Replacement
 
@@ -29,6 +30,11 @@ MUTANTS = (
     Mutant(
         "replacing: a node counts as caught up under an outdated layout", Promise.KEPT,
         patch(Node, "_has_caught_up", lambda self: all(each.may_vote for each in self.engine.host.replicas.values())),
+        (Selection(("tests/shard/node/test_joining.py",)),),
+    ),
+    Mutant(
+        "replacing: a restart forgets which groups have caught up", Promise.ANSWERED,
+        patch(EngineLoop, "note_caught_up_groups", lambda self: None),
         (Selection(("tests/shard/node/test_joining.py",)),),
     ),
 )  # fmt: skip

@@ -17,7 +17,7 @@ from holdfast.protocol.layout import Origin
 from holdfast.protocol.stream import turn_end
 from holdfast.servers.telemetry.histogram import Durations, recent_durations
 
-from ..formation import Formation
+from ..formation import Formation, caught_up_groups, note_group_caught_up
 from ..machine import META_GROUP, Genesis, LockMachine, Machine, MetaMachine
 from ..raft import MultiRaftHost, Replica, ReplicaConfig, SnapshotJob
 from ..raft.journal import Journal
@@ -103,6 +103,7 @@ class EngineLoop:
         self.journal, recovered = Journal.open(disk, segment_bytes=config.segment_bytes)
         groups = sorted({*formation.members_of(node), *recovered, *groups_with_snapshots(disk)})
         self.machines: dict[int, Machine] = {group: self._new_machine(group) for group in groups}
+        self._caught_up = caught_up_groups(disk)
         self.host = MultiRaftHost(
             node=node,
             members={record.group: record.members for record in formation.groups},
@@ -115,6 +116,7 @@ class EngineLoop:
             now=self._now(),
             stopwatch=surroundings.stopwatch,
             fresh=fresh,
+            caught_up=self._caught_up,
         )
         self._levels: dict[int, int] = {}
         """The last known level of each group. A new level is reported as a change of that group."""
@@ -154,6 +156,8 @@ class EngineLoop:
     def found_replica(self, group: int, origin: Origin) -> GroupService:
         """Create one of the first replicas of an added group, and return its service."""
         store = SnapshotStore(self._surroundings.disk, group)
+        if self.is_fresh:
+            self._note_caught_up(group)  # The lost disk never had this group, and this replica may be its only voter.
         write_first_snapshot(store, self._formation.cluster, origin)
         machine = self.machines[group] = self._new_machine(group)
         self.host.found_replica(group, machine, store, self._now())
@@ -168,6 +172,17 @@ class EngineLoop:
         self._loop.call_soon(service.machine.restore, self._new_machine(group).export())
         self.wake()
         return service
+
+    def note_caught_up_groups(self) -> None:
+        """Record the groups in which this replacement may vote, because another group may never catch up."""
+        for group, replica in self.host.replicas.items():
+            if replica.may_vote:
+                self._note_caught_up(group)
+
+    def _note_caught_up(self, group: int) -> None:
+        if group not in self._caught_up:
+            note_group_caught_up(self._surroundings.disk, group)
+            self._caught_up.add(group)
 
     def _remove_empty(self) -> None:
         """Remove the replicas that have no state. They would accept a snapshot, although no layout may want them."""

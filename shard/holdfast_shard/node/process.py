@@ -405,6 +405,8 @@ class Node:
             self.engine.is_fresh = False
             note_caught_up(self._disk)
             log.info("this replacement has caught up and takes part in elections")
+        elif self.engine.is_fresh and self.formation.requires >= HARDENED:
+            self.engine.note_caught_up_groups()
         if self.engine.has_usage_news:
             self.engine.has_usage_news = self._reporter.after_turn()
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import heapq
 import random
 from collections import deque
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from math import inf
 from typing import TYPE_CHECKING, Final
 
@@ -48,7 +48,8 @@ class MultiRaftHost(ReplicaHost):
     journal, calls `synced` and `step`, sends the result of `take_messages`, and handles the result of `take_applied`.
 
     `members` has the voters with which each group of the cluster was formed, even if this node has no replica of it.
-    The host starts a replica for each key of `machines`. `fresh` means that the disk replaces a lost one.
+    The host starts a replica for each key of `machines`. `fresh` means that the disk replaces a lost one. Its replicas
+    then do not vote until they have caught up, except in the groups `caught_up`, where they did so before a restart.
 
     `stopwatch` returns seconds and limits the time spent applying entries. Without it, only a byte limit applies, which
     keeps simulated runs deterministic.
@@ -68,6 +69,7 @@ class MultiRaftHost(ReplicaHost):
         now: float,
         stopwatch: Callable[[], float] | None = None,
         fresh: bool = False,
+        caught_up: Collection[int] = (),
     ) -> None:
         config.validate()
         self.node: Final = node
@@ -132,7 +134,8 @@ class MultiRaftHost(ReplicaHost):
         for group in sorted(machines):
             stored = recovered.get(group)
             snapshot = snapshots[group].latest(stored.tombstone if stored else None)
-            self._start(group, machines[group], stored, snapshots[group], snapshot, now, fresh=fresh)
+            is_fresh = fresh and group not in caught_up
+            self._start(group, machines[group], stored, snapshots[group], snapshot, now, fresh=is_fresh)
 
     def _start(
         self,

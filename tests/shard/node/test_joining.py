@@ -8,7 +8,7 @@ from contextlib import closing
 import pytest
 
 from holdfast.protocol.addresses import split_address
-from holdfast.protocol.changes import Change, CreateJoinToken, RemoveNode
+from holdfast.protocol.changes import Change, CreateJoinToken, RemoveNode, SetCluster
 from holdfast.protocol.errors import BadMessage, Overloaded, VersionMismatch
 from holdfast.protocol.frames import encode
 from holdfast.protocol.join_tokens import new_join_token
@@ -136,6 +136,37 @@ async def test_replacement_stays_fresh_until_it_knows_the_controllers_layout(clu
         await cluster.start(disk)
     await until(lambda: not new.exists(FRESH_FILE))
     assert [replica.may_vote for replica in node.engine.host.replicas.values()] == [True] * has_become_voter
+
+
+async def test_sole_voter_on_a_replacement_that_never_catches_up_elects_itself_after_a_restart(cluster):
+    await cluster.add(1)
+    await cluster.add(2)
+    await until(lambda: cluster.layout.groups[0].voters == (1, 2, 3))
+    await until(lambda: layout_version(cluster.disks[2]) == cluster.layout.version)
+    for number in list(cluster.nodes):
+        await cluster.stop(number)
+    survivors, new = [cluster.disks[2], cluster.disks[3]], SimDisk()
+    for disk in survivors:
+        disk.kill()
+    replacement = Replacement(1, survivors, "new")  # Group 1 is lost with this node.
+    replacement.fill(new)
+    replacement.renew_survivors()
+    for disk in (new, *survivors):
+        await cluster.start(disk)
+
+    def led():
+        return {group for group, replica in cluster.nodes[1].engine.host.replicas.items() if replica.ready} - {0}
+
+    await until(lambda: cluster.nodes[1].engine.host.replicas[0].may_vote)
+    await cluster.change(SetCluster(groups=4))
+    await until(led)
+    before = led()
+    await cluster.stop(1)
+    new.kill()
+    replicas = (await cluster.start(new)).engine.host.replicas
+    assert {group for group, replica in replicas.items() if replica.may_vote} == {0, *before}
+    await until(lambda: led() == before)
+    assert new.exists(FRESH_FILE)
 
 
 async def test_interrupted_newcomer_gets_the_same_number(cluster):
