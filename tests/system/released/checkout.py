@@ -14,6 +14,7 @@ from tests.support.optional import require
 FIRST_RELEASE = "f5f1ff9"
 LEVEL_2 = "e762c5a"
 """The last commit whose newest level is 2."""
+RELEASE_0_4 = "b232105"
 _ROOT = Path(__file__).parents[3]
 
 

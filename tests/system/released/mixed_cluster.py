@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import signal
 import subprocess
+import sys
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from pathlib import Path
@@ -14,11 +15,14 @@ import pytest
 
 from holdfast._transport.url import parse_url
 from holdfast.cluster.status import ClusterStatus, fetch_status
+from holdfast.protocol.layout import meta_replicas
 from tests.support.polling import wait_until
 from tests.support.ports import free_ports
 
 from ..integration.running import HOLDFAST
 from .checkout import FIRST_RELEASE, LEVEL_2, check_out, environment_of
+
+WORKER = Path(__file__).with_name("worker.py")
 
 
 @dataclass(frozen=True)
@@ -38,12 +42,14 @@ def earlier(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFac
 class Servers:
     """A cluster whose servers are stopped and started one by one, each by the release that is said."""
 
-    def __init__(self, directory: Path, release: Mapping[str, str]) -> None:
+    def __init__(self, directory: Path, release: Mapping[str, str], node_count: int = 3) -> None:
         self._data = directory / "cluster"
-        *nodes, first, second = free_ports(5)
+        *nodes, first, second = free_ports(node_count + 2)
         addresses = ",".join(f"127.0.0.1:{port}" for port in nodes)
         command = [HOLDFAST, "node", "form", "--nodes", addresses, "--out", str(self._data)]
         formed = json.loads(subprocess.run(command, env=release, check=True, capture_output=True).stdout)
+        self.addresses = addresses
+        self._replica_count = meta_replicas(node_count) + 2 * 3
         self._routers = {"router-1": first, "router-2": second}
         self.workers: list[subprocess.Popen[str]] = []
         self.environment = {
@@ -81,15 +87,15 @@ class Servers:
         said = self.running[name].stdout
         assert said is not None
         assert b"listening" in said.readline()
-        wait_until(self._is_well, f"{name} is back and has caught up", 30)
+        wait_until(self.is_well, f"{name} is back and has caught up", 30)
 
     def status(self) -> ClusterStatus:
         url, key = self.environment["HOLDFAST_URL"], self.environment["HOLDFAST_OPERATOR_KEY"]
         return fetch_status(parse_url(url), key)
 
-    def _is_well(self) -> bool:
+    def is_well(self) -> bool:
         """Each router connects to a restarted node at a time of its own."""
-        return all(self._is_well_at(router) for router in self._routers)
+        return all(self._is_well_at(router) for router in self._routers if router in self.running)
 
     def _is_well_at(self, router: str) -> bool:
         try:
@@ -99,7 +105,7 @@ class Servers:
         assert not status.diverged()
         groups = [group for node in status.nodes for group in node.groups]
         behind = any(group.commit > group.applied + 50 for group in groups)
-        return len(groups) == 9 and len(status.leaders()) == 3 and not behind
+        return len(groups) == self._replica_count and len(status.leaders()) == 3 and not behind
 
     def levels(self) -> set[int]:
         return {group.level for node in self.status().nodes for group in node.groups}
@@ -109,6 +115,22 @@ class Servers:
         for process in processes:
             process.kill()
             process.communicate()
+
+
+class Worker:
+    def __init__(self, servers: Servers, release: Mapping[str, str]) -> None:
+        self._process = subprocess.Popen(
+            [sys.executable, str(WORKER)], env={**release, **servers.environment}, stdin=subprocess.PIPE,
+            stdout=subprocess.PIPE, text=True,
+        )  # fmt: skip
+        servers.workers.append(self._process)
+        assert self._process.stdout is not None
+        assert self._process.stdout.readline() == "ready\n"
+
+    def end(self) -> dict[str, object]:
+        output, _ = self._process.communicate(timeout=30)
+        found: dict[str, object] = json.loads(output)
+        return found
 
 
 @pytest.fixture

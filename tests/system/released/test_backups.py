@@ -27,7 +27,7 @@ def test_cluster_of_earlier_release_is_backed_up_without_upgrade(
     for name in (*nodes, "router-2"):
         servers.start(name, earlier.environment)
     servers.start("router-1", today)
-    wait_until(servers._is_well, "the earlier release serves", 30)
+    wait_until(servers.is_well, "the earlier release serves", 30)
     assert holdfast("tenant", "create", "shop", environment=settings).returncode == 0
     for router, why in (("router-1", "runs a release without backups"), ("router-2", "runs an older release")):
         refused = holdfast(*command, environment={**settings, "HOLDFAST_URL": servers.url_of(router)})
@@ -37,7 +37,7 @@ def test_cluster_of_earlier_release_is_backed_up_without_upgrade(
     offline = holdfast(*command, *(f"--data={tmp_path / 'cluster' / name}" for name in nodes))
     for name in nodes:
         servers.start(name, today)
-    wait_until(servers._is_well, "this release serves", 30)
+    wait_until(servers.is_well, "this release serves", 30)
     for done in (offline, holdfast(*command, environment={**settings, "HOLDFAST_URL": servers.url_of("router-1")})):
         assert done.returncode == 0, done.stderr
         found = json.loads(done.stdout)

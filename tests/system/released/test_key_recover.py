@@ -16,7 +16,7 @@ __all__ = ["earlier", "servers"]  # fixtures
 def test_key_is_recovered_from_nodes_of_an_earlier_release(servers, earlier, tmp_path):
     for name in ("node-1", "node-2", "node-3", "router-1", "router-2"):
         servers.start(name, earlier.environment)
-    wait_until(servers._is_well, "the earlier release serves", 30)
+    wait_until(servers.is_well, "the earlier release serves", 30)
     done = holdfast("key", "recover", "--formation", str(tmp_path / "cluster" / "formation.json"))
     assert done.returncode == 0, done.stderr
     environment = {**os.environ, **servers.environment, "HOLDFAST_OPERATOR_KEY": done.stdout.strip()}

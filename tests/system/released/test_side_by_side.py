@@ -3,12 +3,8 @@
 
 from __future__ import annotations
 
-import json
 import os
 import subprocess
-import sys
-from collections.abc import Mapping
-from pathlib import Path
 
 import pytest
 
@@ -16,29 +12,11 @@ from holdfast.protocol.levels import NEWEST
 from tests.support.polling import wait_until
 
 from ..integration.running import HOLDFAST
-from .mixed_cluster import Release, Servers, earlier, servers
+from .mixed_cluster import Release, Servers, Worker, earlier, servers
 
 __all__ = ["earlier", "servers"]  # fixtures
 
 pytestmark = pytest.mark.long
-
-WORKER = Path(__file__).with_name("worker.py")
-
-
-class Worker:
-    def __init__(self, servers: Servers, release: Mapping[str, str]) -> None:
-        self._process = subprocess.Popen(
-            [sys.executable, str(WORKER)], env={**release, **servers.environment}, stdin=subprocess.PIPE,
-            stdout=subprocess.PIPE, text=True,
-        )  # fmt: skip
-        servers.workers.append(self._process)
-        assert self._process.stdout is not None
-        assert self._process.stdout.readline() == "ready\n"
-
-    def end(self) -> dict[str, object]:
-        output, _ = self._process.communicate(timeout=30)
-        found: dict[str, object] = json.loads(output)
-        return found
 
 
 @pytest.mark.timeout(170)
@@ -47,7 +25,7 @@ def test_rolling_upgrade_causes_no_client_errors(servers: Servers, earlier: Rele
     nodes = ("node-1", "node-2", "node-3")
     for name in (*nodes, "router-1", "router-2"):
         servers.start(name, before)
-    wait_until(servers._is_well, "the earlier release serves", 30)
+    wait_until(servers.is_well, "the earlier release serves", 30)
     workers = [Worker(servers, release) for release in (before, today)]
     servers.replace("node-1", today)
     servers.replace("node-2", today)
@@ -67,7 +45,7 @@ def test_rolling_upgrade_causes_no_client_errors(servers: Servers, earlier: Rele
     servers.replace("router-2", today)
     done = subprocess.run(upgrade, env=environment, capture_output=True, text=True, check=True, timeout=30)
     assert done.stdout == f"the cluster is at level {NEWEST}, it was at {earlier.level}\n"
-    wait_until(servers._is_well, "the upgraded cluster serves", 30)
+    wait_until(servers.is_well, "the upgraded cluster serves", 30)
     # Followers learn with the next heartbeat what was committed.
     wait_until(lambda: servers.levels() == {NEWEST}, "every replica is at the new level", 5)
     for worker in workers:
