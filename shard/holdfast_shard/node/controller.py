@@ -116,6 +116,9 @@ class Controller:
             self._hurry()
         elif self.view is not None and self.view.layout is meta.layout and self.view.record_version != meta.version:
             self.view = replace(self.view, record_version=meta.version, join_tokens=meta.join_tokens)
+        if meta is not None and self.view is not None and self.view.level != meta.level:
+            # Only the next round shows whether replicas must move at the new level.
+            self.view = replace(self.view, level=meta.level, settled=False)
 
     def hold_moves(self, seconds: float) -> None:
         """Begin no move and add no group for this time from now. The open move is finished."""
