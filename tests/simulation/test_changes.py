@@ -95,8 +95,8 @@ def test_restarted_router_finds_a_cluster_whose_first_node_is_gone() -> None:
 
 @pytest.mark.long
 def test_running_router_looks_for_its_only_node_as_soon_as_that_has_moved() -> None:
-    holder = Client(True, ((Step("hold", "a", ttl=4.0, hold=6.0, think=0.9, number=1),),))
-    faults = (Fault(2.0, "move_node"), Fault(7.0, "slew"))
+    holder = Client(True, ((Step("hold", "a", ttl=4.0, hold=7.0, think=0.9, number=1),),))
+    faults = (Fault(3.0, "move_node", 1), Fault(8.0, "slew"))
     verdict = run(Plan(1, 1, 1, (holder,), faults, nodes=2, replicas=1, changes=(Change(1.0, "remove"),)))
     assert verdict.violation == ""
     assert not verdict.counts["state: loss reported"]

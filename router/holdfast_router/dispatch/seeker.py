@@ -47,10 +47,12 @@ class Seeker:
         self._tasks = [asyncio.create_task(self._seek(each), name=f"seek nodes at {each}") for each in addresses]
 
     async def _seek(self, address: str) -> None:
+        loop, next_at = asyncio.get_running_loop(), 0.0
         while True:
-            if self._node_connections.alone or self._is_lost():
+            if self._node_connections.alone or (self._is_lost() and loop.time() >= next_at):
                 await self._search(address)
-            await asyncio.sleep(CHECK_S if self._node_connections.alone else PATIENCE_S)
+                next_at = loop.time() + PATIENCE_S
+            await asyncio.sleep(CHECK_S)
 
     async def _search(self, name: str) -> None:
         try:
