@@ -117,7 +117,8 @@ def _arguments() -> argparse.ArgumentParser:
         "replace",
         help="Replace the lost disk of a node with an empty one.",
         description="Create a new data directory for a node whose disk was lost. Stop all nodes first. If several "
-        "disks are lost, run the command for each, and count the directories that it has created as survivors.",
+        "disks are lost, run the command for each, and count the directories that it has created as survivors. "
+        "To replace a node while the cluster serves, start a new one with 'holdfast node run --join' instead.",
     )
     replace.add_argument(
         "survivors", type=path_argument, nargs="*", metavar="DIR", help="Data directories of all surviving nodes."

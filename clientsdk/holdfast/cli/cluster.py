@@ -83,7 +83,7 @@ def set_(
     ] = None,
     pause: Annotated[
         str | None,
-        typer.Option(metavar="DURATION", help="How long a move may postpone acquires in its slots (at first 250ms)."),
+        typer.Option(metavar="DURATION", help="How long a move may postpone acquires in its slots (initially 250ms)."),
     ] = None,
     end_old_claims: Annotated[
         bool, typer.Option("--end-old-claims", help="Move slots even if that cancels waiting claims of SDK 0.4.0.")

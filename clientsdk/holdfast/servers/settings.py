@@ -238,7 +238,7 @@ SETTINGS: Final = (
         "HOST:PORT,...", read=_address_list,
     ),
     Setting(
-        "join", (NODE,), "addresses of nodes of the cluster to join, if the data directory is empty", "HOST:PORT,...",
+        "join", (NODE,), "addresses of nodes through which to join the cluster, or to find it again", "HOST:PORT,...",
         read=_address_list,
     ),
     Setting(
@@ -255,7 +255,7 @@ SETTINGS: Final = (
         read=listening_address,
     ),
     Setting(
-        "listen", (NODE,), "address to listen on; defaults to the node's address in the formation", "HOST:PORT",
+        "listen", (NODE,), "address to listen on; defaults to the one the node was created with", "HOST:PORT",
         read=listening_address,
     ),
     Setting("listen", (ROUTER,), "address to listen on for SDK clients", "HOST:PORT", read=listening_address,

@@ -62,5 +62,5 @@ class Roles:
     def _report_diverged(self, group: int, diverged: set[int]) -> None:
         for member in diverged - self._reported_diverged:
             self._reported_diverged.add(member)
-            text = "a member has lost what it acknowledged: stop it and replace its disk (holdfast node replace)"
+            text = "a member has lost what it acknowledged: stop it and replace it (docs/operations/recovery.md)"
             log.critical(text, extra={"group": group, "member": member})
