@@ -29,16 +29,30 @@ async def _introduces_nothing(self: Parts, group: int, survey: Survey) -> None:
     pass
 
 
+async def _keeps_old_excuses(self: Parts, group: int, survey: Survey) -> None:
+    survey.current = dict
+    await _INTRODUCE(self, group, survey)
+
+
 def _formed_like_the_table(self: Parts, core: Any, key: Any, leaders: Any, formed_groups: int = 0) -> None:
     _INIT(self, core, key, leaders)
 
 
 _INIT = Parts.__init__
+_INTRODUCE = Parts._introduce
 
 MUTANTS = (
     Mutant(
         "a session uses a new group of which its other parts know nothing", Promise.ONE_HOLDER,
         patch(Parts, "_introduce", _introduces_nothing), _OUTAGES,
+    ),
+    Mutant(
+        "an old excuse stays when a session enters a new group", Promise.ONE_HOLDER,
+        patch(Parts, "_introduce", _keeps_old_excuses), _OUTAGES,
+    ),
+    Mutant(
+        "a lock in a new group is noted only in another new group", Promise.ONE_HOLDER,
+        patch(Parts, "_has_witness", lambda self, group, written: True), _OUTAGES,
     ),
     Mutant(
         "a keepalive takes the session's groups from the slot table", Promise.ONE_HOLDER,

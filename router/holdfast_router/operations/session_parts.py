@@ -15,6 +15,10 @@ A session's groups are numbered from 1 without gaps, and it never leaves one, ev
 out excused from the groups that are added later. Its part in such a group is sealed only after every other part has a
 note about that group. Whichever part a router reaches therefore names all groups that may hold a lock, however old the
 router's slot table is. A session from below level 5 always needs its first parts, and uses notes only for later ones.
+
+No part may excuse both a lock's part and the part that has noted the lock, or it would not notice that both have
+expired. Later parts are opened together and are all excused at first, so one of the first parts must note their locks.
+And before a session with later parts seals any part, it withdraws the excuses that are no longer needed.
 """
 
 from __future__ import annotations
@@ -325,6 +329,8 @@ class Parts:
         note = Note(survey.parts[group.number].change, holds=True)
         written = await self.write({group.number: note}, survey.parts.keys() - {group.number})
         written.check(Status.OK, Status.CHANGED)
+        if not self._has_witness(group.number, written):
+            raise _cannot_note(home or 1)
         notes = {OWN: note}
         if home not in (0, group.number):
             # From now on the home part grants nothing without a note. Copy what it has granted so far.
@@ -342,6 +348,10 @@ class Parts:
         if answer.status not in (Status.OK, Status.CHANGED):
             raise why_over(answer)
         return bool(notes)
+
+    def _has_witness(self, group: int, written: Responses) -> bool:
+        """Return False if a group that was added later has been announced in none of the session's first groups."""
+        return group <= self.first_groups or any(number <= self.first_groups for number in written.answers)
 
     async def reopen(self, groups: Collection[int]) -> None:
         """Open the parts in groups that the session has continued without, or that were added after its creation.
@@ -362,8 +372,8 @@ class Parts:
             opened.check(Status.OK, Status.INVALID)
         read = await self.each(self.read_any, ready, insist=True)
         found = {n: msgspec.convert(one.detail, PartView) for n, one in read.answers.items() if one.status == Status.OK}
-        if found and max(found) > self.first_groups:
-            await self._introduce(max(found), survey)
+        if found and (last_group := max(self.last_group, *found)) > self.first_groups:
+            await self._introduce(last_group, survey)
         # Check again. Any earlier part in these groups has ended by now, so the notes cover all the locks that it held.
         notes = {**(await self._survey_for_opening(found)).current(), OWN: Note()}
         sealed = await self.each(lambda group: self.seal(group, found[group.number], notes), found, insist=True)
@@ -371,16 +381,16 @@ class Parts:
             raise Unavailable(f"the session could not be opened in shard group {min(groups)}: try again")
 
     async def _introduce(self, group: int, survey: Survey) -> None:
-        """Give every part a note about a group that was added later.
+        """Give every part a note about the session's highest group, and withdraw the excuses of the parts that exist.
 
         Another router may be opening a part at the same time. Either its OPEN comes first and the part gets the note
         in the second round, or that router finds the note of the first round when it checks before sealing.
         """
-        notes = {group: Note(is_excused=True)}
+        notes = {group: Note(is_excused=True), **survey.current()}
         written = await self.each(lambda each: self.keep(each, notes=notes), survey.parts, insist=True)
         written.check(Status.OK, Status.CHANGED)
         written.require(written.silent)
-        options = Options(session=self.key.session, metadata=pack_notes(notes))
+        options = Options(session=self.key.session, metadata=pack_notes({group: notes[group]}))
         ttl_ms = min(self.key.ttl_ms, OPENING_MS)
         unsealed = await self.each(
             lambda each: ask(self.core, Kind.KEEPALIVE, options=options, group=each, ttl_ms=ttl_ms),

@@ -360,6 +360,8 @@ async def _reopen(parts: Parts, survey: Survey | None, seen: Mapping[int, int] |
     numbers = [*serving_groups(parts.core)[parts.last_group :]]
     if survey is not None:
         numbers += [number for number in survey.missing if not survey.may_hold(number, seen)]
+    # A first part may have to note the locks of later ones, so the other parts must not excuse both at once.
+    numbers = [number for number in numbers if number <= parts.first_groups] or numbers
     # No part is opened while a group is down. That includes the meta group, without which routers refuse OPEN.
     if not numbers or any(map(parts.is_down, range(META_GROUP, max(parts.last_group, *numbers) + 1))):
         return False

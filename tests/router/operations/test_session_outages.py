@@ -13,7 +13,7 @@ import pytest
 from msgspec.structs import replace
 
 import holdfast
-from holdfast.errors import OutcomeUnknown, SessionLost, Unavailable
+from holdfast.errors import LockTimeout, OutcomeUnknown, SessionLost, Unavailable
 from holdfast.protocol.administration import EndSession as AdminEndSession
 from holdfast.protocol.errors import Forbidden
 from holdfast.protocol.frames import Kind, Options
@@ -465,6 +465,50 @@ async def test_session_is_lost_with_a_later_part_that_held_a_lock(cluster, has_n
     for attempt in (session.keep(), session.acquire(3)):
         with pytest.raises(SessionLost):
             await attempt
+
+
+async def open_part_without_a_lock(cluster, session, group):
+    """Make the session open its part in this group for an acquire that fails."""
+    other = await cluster.session()
+    grant = await other.acquire(group)
+    with pytest.raises(LockTimeout):
+        await cluster.call("acquire", Acquire(name=grant.name, session=session.text, wait_ms=0))
+    assert group in await session.parts()
+
+
+@with_four_groups
+async def test_lock_in_a_new_group_is_not_granted_if_only_another_new_part_can_note_it(cluster):
+    session = await session_from_before_growth(cluster, 2, has_notes=False)
+    await open_part_without_a_lock(cluster, session, 4)
+    cluster.serving = 4
+    cluster.down = {1, 2}  # These parts excuse both others, so they would not notice if both expired.
+    with pytest.raises(Unavailable):
+        await session.acquire(3)
+
+
+@with_four_groups
+@pytest.mark.parametrize("reopened", ["never", "last", "by a keepalive"])
+async def test_session_is_lost_with_a_new_part_and_the_once_excused_part_that_noted_its_lock(cluster, reopened):
+    session = await session_from_before_growth(cluster, 3)
+    cluster.down = {1}
+    await session.keep()
+    cluster.down = set()
+    if reopened != "never":
+        await session.expire_in(1)
+    if reopened == "by a keepalive":
+        cluster.serving = 4
+        with pytest.MonkeyPatch.context() as patched:  # The keepalive's response and its update of the notes are lost.
+            patched.setattr(session_parts.Survey, "news", lambda survey: {})
+            await cluster.call("keep_session", KeepSession(session=session.text, seen=session.seen))
+    await open_part_without_a_lock(cluster, session, 4)
+    await open_part_without_a_lock(cluster, session, 1)
+    cluster.down = {2, 3}
+    await session.acquire(4)
+    cluster.down = set()
+    for group in (1, 4):
+        await session.expire_in(group)
+    with pytest.raises(SessionLost):
+        await session.keep()
 
 
 @with_four_groups
