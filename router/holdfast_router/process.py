@@ -18,7 +18,7 @@ from holdfast._util.extensions import is_extension
 from holdfast.protocol.addresses import join_address
 from holdfast.protocol.frames import decode_events, encode
 from holdfast.protocol.limits import META_SILENCE_S, TRACES_PER_SECOND
-from holdfast.protocol.messages import Beat, GroupRole, MetaDelta, MetaRecord, Msg, SlotTable
+from holdfast.protocol.messages import Beat, GroupRole, MetaDelta, MetaRecord, Msg, SlotTable, owners_of
 from holdfast.protocol.signing import signing_key
 from holdfast.protocol.tls import Certificates, TlsFiles, watch_certificates
 from holdfast.servers.connections import Acceptor
@@ -33,7 +33,7 @@ from .admission.priority import PriorityBudgets
 from .admission.sharing import Sharing
 from .console.service import Console
 from .deadlocks.detector import CURRENT_TEXT, DETECTED_TEXT, Deadlocks
-from .dispatch.groups import Groups, owners_of
+from .dispatch.groups import Groups
 from .dispatch.nodes import NodeConnections
 from .dispatch.records import Outcome
 from .dispatch.seeker import Seeker
@@ -468,7 +468,7 @@ def _redis(url: str, cluster: str, local: LocalLimiter) -> SharedLimiter:
     """Create the Redis rate limiter. Raise :class:`RedisUrlUnusable` if ``url`` is invalid."""
     # The import is deferred because redis-py takes half as long to import as the whole router, and few clusters use
     # Redis.
-    from .admission.redis_buckets import RedisBuckets  # noqa: PLC0415
+    from .admission.redis_buckets import RedisBuckets  # noqa: PLC0415 - see above
 
     return RedisBuckets(url, cluster, local, asyncio.get_running_loop().time)
 

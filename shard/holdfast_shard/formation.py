@@ -107,7 +107,7 @@ class Formation(FormationFile, frozen=True):
             raise ValueError(f"slots must belong to lock groups, got groups {sorted(strangers)}")
         _check_tenants(self.tenants)
         if not all(node >= 1 and identity for node, identity in self.replaced.items()):
-            raise ValueError("a replaced node has no number or no identity")
+            raise ValueError("each replaced node must have a positive number and an identity")
 
     def node(self, number: int) -> NodeRecord:
         """Return the record of a node, with its current identity."""

@@ -9,7 +9,7 @@ from contextlib import contextmanager
 import pytest
 
 from holdfast.protocol.levels import COORDINATING, NEWEST, OLDEST
-from holdfast_shard.machine.slot_moves import owners_of
+from holdfast.protocol.messages import owners_of
 from tests.simulation.plan import Plan
 from tests.simulation.restores import DAY_S, Circumstances, Disaster
 from tests.simulation.run import KEY, Run

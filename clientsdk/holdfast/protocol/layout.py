@@ -11,6 +11,7 @@ from typing import Annotated, Final, Literal
 from msgspec import Meta, Struct
 
 from .cluster import JoinTokenInfo, Waiting
+from .errors import InvalidArgument
 from .frames import decoder
 from .limits import MOVE_PAUSE_MS_DEFAULT, SLOTS
 from .messages import GroupRecord, NodeRecord
@@ -131,6 +132,12 @@ class Layout(Struct, frozen=True):
     def groups_of(self, node: int) -> list[int]:
         """Return the groups of which the node should have a replica."""
         return [each.group for each in self.groups if each.includes(node)]
+
+
+def check_replica_count(replicas: int) -> None:
+    """Raise :class:`InvalidArgument` unless a lock group may have this number of replicas."""
+    if replicas not in REPLICA_COUNTS:
+        raise InvalidArgument(f"replicas must be 1, 3 or 5, got {replicas}")
 
 
 def meta_replicas(nodes: int) -> int:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import enum
+import struct
 from collections.abc import Callable
 from typing import Annotated, Final, Literal
 
@@ -214,6 +215,11 @@ class SlotTable(Struct, array_like=True, frozen=True):
 
     version: int
     groups: bytes
+
+
+def owners_of(table: SlotTable) -> list[int]:
+    """Return the group of each slot."""
+    return list(struct.unpack(f"<{len(table.groups) // 2}H", table.groups))
 
 
 META_GROUP: Final = 0

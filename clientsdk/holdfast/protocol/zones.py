@@ -23,6 +23,7 @@ def is_zone(text: str) -> bool:
 
 
 def zone_rule(what: str) -> str:
+    """Return the sentence that describes a valid zone, for an error message about ``what``."""
     return f"{what} must be NAME or REGION/NAME, each part with 1 to {ZONE_PART_CHARS_MAX} letters, digits, . _ or -"
 
 

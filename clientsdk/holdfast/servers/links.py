@@ -9,7 +9,7 @@ import logging
 import random
 import socket
 import ssl
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Final
 
 from holdfast.protocol.addresses import join_address, split_address
@@ -55,6 +55,20 @@ async def resolve(address: str) -> list[str]:
     except UnicodeError as error:
         raise OSError(f"{host} is not a valid host name: {error}") from None
     return list(dict.fromkeys(join_address(str(place[0]), port) for *_, place in found))
+
+
+async def resolve_all(
+    addresses: Sequence[str], timeout_s: float = LINK_DIAL_S
+) -> tuple[list[str], dict[str, Exception]]:
+    """Return every IP address and port that the addresses stand for, and the errors of those that do not resolve."""
+    found: list[str] = []
+    errors: dict[str, Exception] = {}
+    for address in addresses:
+        try:
+            found += await asyncio.wait_for(resolve(address), timeout_s)
+        except OSError as error:
+            errors[address] = error
+    return list(dict.fromkeys(found)), errors
 
 
 class Dialer:

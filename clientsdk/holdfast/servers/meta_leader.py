@@ -27,7 +27,7 @@ from holdfast.protocol.tls import Certificates
 
 from .address_book import decode_addresses
 from .formation import FormationFile
-from .links import resolve
+from .links import resolve_all
 from .visits import FAILURES, Visit, visit
 
 ATTEMPT_S: Final = 3.0
@@ -95,11 +95,9 @@ class MetaLeader:
             await asyncio.sleep(PAUSE_S)
 
     async def _resolve(self, address: str) -> list[str]:
-        try:
-            return await asyncio.wait_for(resolve(address), ATTEMPT_S)
-        except OSError as error:
-            self._troubles[address] = error
-            return []
+        found, errors = await resolve_all([address], ATTEMPT_S)
+        self._troubles.update(errors)
+        return found
 
     async def _try(self, address: str) -> Visit | None:
         """Return a connection to the node at this address if it is the leader. Otherwise, record the reason."""

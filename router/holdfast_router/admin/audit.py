@@ -12,13 +12,12 @@ from holdfast.protocol.changes import Note
 from holdfast.protocol.deadlocks import DeadlockInfo
 from holdfast.protocol.errors import Code, HoldfastError, Throttled, Unavailable
 from holdfast.protocol.frames import UNREADABLE, Kind, OperationBatch, Status, decode_answers, encode
-from holdfast.protocol.messages import GroupRole, Msg, Refusal, refusal_of
+from holdfast.protocol.messages import META_GROUP, GroupRole, Msg, Refusal, refusal_of
 from holdfast.protocol.permissions import takes_from_others
 from holdfast.protocol.stream import Connection
 from holdfast.protocol.tenants import Principal
 
 from ..admission.limiter import AdminLimiter
-from ..dispatch.groups import META_GROUP
 from ..dispatch.records import Outcome, PendingBatch
 from ..meta.client import InternalClient, MetadataClient
 from ..meta.directory import Directory

@@ -14,15 +14,14 @@ from holdfast.protocol.changes import Action, Changed
 from holdfast.protocol.cluster import ClusterRequest, CreateJoinToken, JoinTokenMade, SetCluster, ShowCluster
 from holdfast.protocol.errors import Conflict, InvalidArgument, Unavailable
 from holdfast.protocol.join_tokens import new_join_token
-from holdfast.protocol.layout import REPLICA_COUNTS
+from holdfast.protocol.layout import check_replica_count
 from holdfast.protocol.levels import HARDENED
 from holdfast.protocol.limits import JOIN_TTL_MS_MAX, JOIN_TTL_MS_MIN
-from holdfast.protocol.messages import GroupRole
+from holdfast.protocol.messages import META_GROUP, GroupRole
 from holdfast.protocol.permissions import check_permission
 from holdfast.protocol.tenants import KeyRole, Principal
 from holdfast.protocol.zones import check_zone
 
-from ..dispatch.groups import META_GROUP
 from ..meta.client import MetadataClient
 from ..meta.shape import Shape
 
@@ -76,7 +75,7 @@ class ClusterAdmin:
 def _setting(request: SetCluster) -> changes.SetCluster:
     if request == SetCluster():
         raise InvalidArgument(f"the request changes nothing: give one of {', '.join(request.__struct_fields__)}")
-    if request.replicas not in (None, *REPLICA_COUNTS):
-        raise InvalidArgument(f"replicas must be 1, 3 or 5, got {request.replicas}")
+    if request.replicas is not None:
+        check_replica_count(request.replicas)
     check_zone(request.leader_zone or "", "leader_zone")
     return changes.SetCluster(**asdict(request))

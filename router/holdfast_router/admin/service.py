@@ -128,9 +128,8 @@ class Administration:
         if len(number) not in (0, CHANGE_ID_BYTES):
             raise InvalidArgument(f"request id must be {CHANGE_ID_BYTES} bytes, got {len(number)}")
         request = understood(request)
-        if not isinstance(
-            request, asked.ShowStatus | ShowCluster
-        ):  # These are needed most while the meta group is down.
+        # These two requests are needed most while the meta group is down.
+        if not isinstance(request, asked.ShowStatus | ShowCluster):
             self._directory.check_fresh()
         self._in_flight += 1
         try:

@@ -14,7 +14,7 @@ from holdfast.protocol.administration import AddressUse, KeyUsage, Percentiles, 
 from holdfast.protocol.errors import Conflict, HoldfastError, Unavailable
 from holdfast.protocol.frames import DURATION_BUCKETS, Kind, Reason, Totals
 from holdfast.protocol.levels import COORDINATING, HARDENED
-from holdfast.protocol.messages import GroupRole
+from holdfast.protocol.messages import META_GROUP, GroupRole
 from holdfast.protocol.tenants import KeyRole, Principal, Tenant
 from holdfast.protocol.usage import (
     FAILED_ACQUIRES,
@@ -31,7 +31,6 @@ from holdfast.protocol.usage import (
 )
 from holdfast.servers.telemetry.histogram import BOUNDS_S
 
-from ..dispatch.groups import META_GROUP
 from ..meta.client import TRY_S, InternalClient
 from ..meta.reporter import KeyReporter
 from ..peers import Gathered, Peers, Query

@@ -22,11 +22,11 @@ from holdfast.protocol.administration import TenantInfo, info_of
 from holdfast.protocol.cluster import ShowCluster
 from holdfast.protocol.errors import Forbidden, Throttled
 from holdfast.protocol.limits import LIST_PAGE_MAX
+from holdfast.protocol.messages import META_GROUP
 from holdfast.protocol.redact import redacted
 from holdfast.protocol.tenants import DEFAULT_PLAN, OPERATOR, PLANS, Principal
 
 from ..admission.limiter import RateLimiter
-from ..dispatch.groups import META_GROUP
 from ..http.request import Request, read_body, read_query
 from ..http.responses import HEADERS, Answer, json_of
 from ..http.routing import RouteSpec

@@ -6,19 +6,16 @@ Clients look up the group of a lock name in the slot table, and the group checks
 from __future__ import annotations
 
 import asyncio
-import struct
 from collections.abc import Callable, Iterable, Mapping
 from math import inf
-from typing import Final
 
 from holdfast.protocol.errors import Code
-from holdfast.protocol.messages import GroupRole, Refusal, SlotTable
+from holdfast.protocol.messages import META_GROUP, GroupRole, Refusal
 from holdfast.protocol.stream import Connection, turn_end
 
 from .group import GroupDispatch
 from .records import Outcome, PendingBatch
 
-META_GROUP: Final = 0
 EXPIRE_EVERY_S = 0.02
 
 Deliver = Callable[[int, Outcome], None]
@@ -26,11 +23,6 @@ Deliver = Callable[[int, Outcome], None]
 
 def no_such_group(group: int) -> Refusal:
     return Refusal(Code.NO_SUCH_GROUP, f"there is no group {group}")
-
-
-def owners_of(table: SlotTable) -> tuple[int, ...]:
-    """Return the group of each slot."""
-    return struct.unpack(f"<{len(table.groups) // 2}H", table.groups)
 
 
 class Groups:

@@ -11,7 +11,7 @@ from typing import Final
 from holdfast.protocol.limits import LINK_DIAL_S
 from holdfast.protocol.tls import Certificates
 from holdfast.servers.formation import FormationFile
-from holdfast.servers.links import resolve
+from holdfast.servers.links import resolve_all
 from holdfast.servers.logs import LogThrottle
 from holdfast.servers.visits import FAILURES, visit
 
@@ -55,13 +55,10 @@ class Seeker:
             await asyncio.sleep(CHECK_S)
 
     async def _search(self, name: str) -> None:
-        try:
-            async with asyncio.timeout(LINK_DIAL_S):
-                addresses = await resolve(name)
-        except OSError as error:
-            self._complain(name, error)
-        else:
-            await asyncio.gather(*map(self._ask, addresses))
+        addresses, errors = await resolve_all([name])
+        if name in errors:
+            self._complain(name, errors[name])
+        await asyncio.gather(*map(self._ask, addresses))
 
     async def _ask(self, address: str) -> None:
         try:

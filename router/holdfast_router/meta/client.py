@@ -38,11 +38,10 @@ from holdfast.protocol.frames import (
 )
 from holdfast.protocol.labels import check_undisputed
 from holdfast.protocol.levels import HARDENED
-from holdfast.protocol.messages import GroupRole, Msg
+from holdfast.protocol.messages import META_GROUP, GroupRole, Msg
 from holdfast.protocol.redact import without_secrets
 from holdfast.protocol.tenants import Principal
 
-from ..dispatch.groups import META_GROUP
 from ..dispatch.records import Outcome, PendingBatch
 from .directory import Directory
 

@@ -12,10 +12,9 @@ from typing import Final
 from holdfast.protocol.errors import HoldfastError, Unavailable
 from holdfast.protocol.frames import Kind, Options, Status, encode
 from holdfast.protocol.levels import COORDINATING, HARDENED
-from holdfast.protocol.messages import GroupRole
+from holdfast.protocol.messages import META_GROUP, GroupRole
 from holdfast.protocol.usage import KEYS_PER_REPORT_MAX, REPORT_EVERY_MS, RouterReport, TenantReport
 
-from ..dispatch.groups import META_GROUP
 from .client import TRY_S, InternalClient
 from .directory import Directory
 

@@ -16,11 +16,11 @@ import msgspec
 from holdfast.protocol.cluster import ClusterInfo, GroupInfo, NodeInfo, Waiting, WantedInfo
 from holdfast.protocol.layout import ControllerView, GroupLayout, Layout, genesis_layout
 from holdfast.protocol.levels import HARDENED, OLDEST
-from holdfast.protocol.messages import MetaRecord
+from holdfast.protocol.messages import META_GROUP, MetaRecord, owners_of
 from holdfast.protocol.status import ClusterStatus
 from holdfast.protocol.zones import zone_warnings
 
-from ..dispatch.groups import META_GROUP, Groups, owners_of
+from ..dispatch.groups import Groups
 from ..dispatch.nodes import NodeConnections
 from .directory import Directory
 

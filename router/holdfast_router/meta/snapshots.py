@@ -20,9 +20,9 @@ from holdfast.protocol.backup import (
 from holdfast.protocol.errors import Conflict, Unavailable
 from holdfast.protocol.frames import encode
 from holdfast.protocol.levels import HARDENED
-from holdfast.protocol.messages import Msg
+from holdfast.protocol.messages import META_GROUP, Msg
 
-from ..dispatch.groups import META_GROUP, Groups
+from ..dispatch.groups import Groups
 from ..dispatch.nodes import NodeConnections
 
 RESPONSE_S: Final = 5.0

@@ -11,9 +11,9 @@ from holdfast.protocol.administration import ClusterLevel
 from holdfast.protocol.errors import Code, Conflict, HoldfastError, OutcomeUnknown, Unavailable
 from holdfast.protocol.frames import encode
 from holdfast.protocol.levels import NEWEST, OLDEST
-from holdfast.protocol.messages import Msg, Refusal, decode_outcome
+from holdfast.protocol.messages import META_GROUP, Msg, Refusal, decode_outcome
 
-from ..dispatch.groups import META_GROUP, Groups
+from ..dispatch.groups import Groups
 from ..dispatch.nodes import NodeConnections
 
 ANSWER_S: Final = 2.0

@@ -24,11 +24,11 @@ from holdfast.errors import HoldfastError, InvalidArgument, OutcomeUnknown, Sess
 from holdfast.protocol.frames import WITHOUT_ROWS, HoldsView, Kind, Options, Reason, SessionPage, Status, encode
 from holdfast.protocol.levels import HARDENED, is_lifted
 from holdfast.protocol.limits import INCARNATION_BYTES, SESSION_ID_BYTES, TOKEN_MAX
+from holdfast.protocol.messages import META_GROUP
 from holdfast.protocol.permissions import check_permission
 from holdfast.protocol.session_notes import Note, PartView
 from holdfast.protocol.tenants import KeyRole
 
-from ..dispatch.groups import META_GROUP
 from .callers import Caller
 from .local_link import Leaders, ask, gather_page
 from .requests import (

@@ -33,6 +33,7 @@ from holdfast.protocol.messages import (
     WatchRequest,
     decode_local_refusals,
     decode_watch,
+    owners_of,
     refusal_of,
 )
 from holdfast.protocol.names import check_name, slot_of, tag_of
@@ -47,7 +48,7 @@ from ..admission.limiter import RateLimiter
 from ..admission.priority import PriorityBudgets, PriorityRequest
 from ..dispatch.decoders import decode_kinds, decode_leases, decode_options
 from ..dispatch.group import GroupDispatch
-from ..dispatch.groups import Groups, no_such_group, owners_of
+from ..dispatch.groups import Groups, no_such_group
 from ..dispatch.records import Outcome, PendingBatch
 from ..meta.client import InternalCall
 from ..meta.directory import Directory
@@ -156,7 +157,7 @@ class Requests:
         )  # fmt: skip
         batch.began_s = perf_counter()
         tracer = self._tracer
-        if decoded.traced or (tracer.ratio and not caller.is_router and random() < tracer.ratio):  # noqa: S311
+        if decoded.traced or (tracer.ratio and not caller.is_router and random() < tracer.ratio):  # noqa: S311 - sampling
             batch.trace = tracer.begin_batch(group, batch, bytes(decoded.traced), own=caller.is_router)
         if dispatch.is_stalled and self._on_stalled(caller, dispatch, batch):
             return

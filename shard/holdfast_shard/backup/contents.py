@@ -23,10 +23,9 @@ from ..machine.move_records import MovedMark, MoveState, decode_import
 from ..machine.rows import OFFER
 from ..machine.snapshot import HISTORY, LOCKS, MOVES, GlobalsRow, LockRow, MarkRow, TenantRow
 from ..machine.snapshot_writer import CHUNK_ROWS
-from .decoding import decode_piece, decoding, read_globals
+from .decoding import decode_locks, decode_piece, decoding, read_globals
 from .file import Backup, Part
 
-_decode_locks: Final = decoder(list[LockRow])
 _decode_moves: Final = decoder(MoveState)
 
 
@@ -182,7 +181,7 @@ class GroupMarks:
         later_ms = self.clock - source.survey.clock
         for offset in source.survey.locks.get(slot, ()):
             with decoding(self._backup, source.survey.part.group):
-                found = _decode_locks(decode_piece(self._backup.chunk_at(offset))[2])
+                found = decode_locks(decode_piece(self._backup.chunk_at(offset))[2])
             rows = [row for row in found if row.marks]
             if later_ms or before:
                 _shift(rows, later_ms, before)

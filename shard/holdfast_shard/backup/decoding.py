@@ -12,11 +12,12 @@ from holdfast.protocol.frames import UNREADABLE, decoder
 from holdfast.protocol.messages import MetaRecord, SlotTable
 
 from ..machine import META_GROUP, MetaMachine, NewerRelease, snapshot
-from ..machine.snapshot import GlobalsRow
+from ..machine.snapshot import GlobalsRow, LockRow
 from .file import Backup, BackupUnusable, Part, damaged
 
 decode_piece: Final = decoder(tuple[int, int, msgspec.Raw])
 """Decode a chunk of a lock group into its kind, its number and its undecoded rows."""
+decode_locks: Final = decoder(list[LockRow])
 _decode_fields: Final = decoder(list[msgspec.Raw])
 _decode_globals: Final = decoder(GlobalsRow)
 

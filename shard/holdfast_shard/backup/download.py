@@ -35,7 +35,9 @@ POLL_MAX_S: Final = 0.25
 MOVE_S: Final = 10.0
 """The time after which an open move counts as a failure. It is well above the longest pause."""
 RENEW_S: Final = HOLD_S / 5
+"""The interval at which a backup renews its hold on moves."""
 ATTEMPTS: Final = 3
+"""The number of times that a backup is started if slots move between its snapshots."""
 _TRANSIENT: Final = (NotLeader, Unavailable, OutcomeUnknown, Overloaded)
 
 T = TypeVar("T")

@@ -11,13 +11,12 @@ from holdfast.protocol.tenants import OPERATOR
 
 from ..formation import unpack_slots
 from ..machine import snapshot
-from ..machine.snapshot import LockRow, SessionRow
+from ..machine.snapshot import SessionRow
 from .contents import Contents
-from .decoding import decode_piece, decoding, read_meta
+from .decoding import decode_locks, decode_piece, decoding, read_meta
 from .file import Backup
 
 _decode_sessions = decoder(list[SessionRow])
-_decode_locks = decoder(list[LockRow])
 
 
 class Summary(msgspec.Struct, frozen=True):
@@ -86,7 +85,7 @@ def _longest_lease_ms(chunks: Iterator[bytes], clock_ms: int) -> int:
                 {(row.tenant, row.client, row.number): row.ttl for row in _decode_sessions(rows) if not row.dead}
             )
         elif kind == snapshot.LOCKS:
-            for lock in _decode_locks(rows):
+            for lock in decode_locks(rows):
                 for hold in lock.holders:
                     if hold.lease.plain is not None:
                         longest_ms = max(longest_ms, hold.lease.plain[0] - clock_ms + hold.lock_delay)

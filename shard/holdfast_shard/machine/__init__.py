@@ -6,9 +6,11 @@ replicas' digest, so it must not change within a level.
 
 from __future__ import annotations
 
+from holdfast.protocol.messages import META_GROUP
+
 from .base import ReadBudget, build_entry
 from .lock_machine import LockMachine
-from .meta import META_GROUP, MetaMachine
+from .meta import MetaMachine
 from .records import Control, EntryResult, Genesis, NewerRelease
 from .row_table import Observer
 from .rows import Lock

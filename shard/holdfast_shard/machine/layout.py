@@ -16,13 +16,13 @@ from holdfast.protocol.changes import ClusterAction, CreateJoinToken, RemoveNode
 from holdfast.protocol.errors import Conflict, InvalidArgument, NotFound
 from holdfast.protocol.frames import Status, decoder
 from holdfast.protocol.layout import (
-    REPLICA_COUNTS,
     GroupLayout,
     Layout,
     NodeLayout,
     NodeState,
     Number,
     Origin,
+    check_replica_count,
     decode_layout,
     genesis_layout,
 )
@@ -278,8 +278,7 @@ def _check_range(name: str, value: int, most: int) -> None:
 
 
 def _check_replicas(layout: Layout, replicas: int) -> None:
-    if replicas not in REPLICA_COUNTS:
-        raise InvalidArgument(f"replicas must be 1, 3 or 5, got {replicas}")
+    check_replica_count(replicas)
     nodes = len(layout.staying)
     if replicas > nodes:
         leaving = "" if nodes == len(layout.nodes) else " that are not leaving"

@@ -292,7 +292,7 @@ class LockTable(LeaseTable):
         self.show(hold.lock)
 
     def note_origin(self, session: Session, hold: Hold, origin: tuple[int, int]) -> None:
-        """For a hold that was handed over to the session, record the (client, seq) of the original acquire."""
+        """Record the (client, seq) of the original acquire of a hold that was handed over to the session."""
         session.origins[hold.token] = origin
         self.handed_over[(hold.lock.tenant.number, *origin)] = hold
 

@@ -40,7 +40,7 @@ from holdfast.protocol.frames import (
 from holdfast.protocol.layout import Layout
 from holdfast.protocol.levels import COORDINATING, HARDENED, NEWEST, REVOKING
 from holdfast.protocol.limits import CHANGE_BYTES_MAX
-from holdfast.protocol.messages import MetaRecord, NodeRecord, SlotTable, decode_meta
+from holdfast.protocol.messages import META_GROUP, MetaRecord, NodeRecord, SlotTable, decode_meta, owners_of
 from holdfast.protocol.tenants import OPERATOR, Quotas
 from holdfast.protocol.usage import TENANTS_PER_READ_MAX, WITH_KEYS, decode_full_router_report, decode_router_report
 
@@ -51,13 +51,11 @@ from .key_use import KeyUse
 from .layout import LayoutState, decode_arrangement
 from .quota_shares import QuotaShares, ShareRow, decode_report, decode_share_rows
 from .records import MetaHead
-from .slot_moves import Move, MoveEnd, MoveLog, decode_move_record, is_possible, may_begin, owners_of, table_after
+from .slot_moves import Move, MoveEnd, MoveLog, decode_move_record, is_possible, may_begin, table_after
 from .snapshot import check_level, check_version
 from .tenancy import Tenancy
 from .text_rules import TextRules
 
-META_GROUP: Final = 0
-"""The number of the meta group. All other groups store locks."""
 SNAPSHOT_VERSION: Final = 4
 SNAPSHOT_VERSION_OF_LEVEL_1 = 3
 ADDRESS_BYTES_MAX: Final = 256

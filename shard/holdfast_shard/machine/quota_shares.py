@@ -23,6 +23,7 @@ _HELD, _SESSIONS = 0, 2
 FLOOR_MAX = 1024
 """The most quota that is kept for a group that does not use it. This is enough for the largest lock set."""
 _EXAMINED_MAX = 50
+"""The most unconfirmed shares of each group that :meth:`QuotaShares.is_supplied` examines."""
 
 Amounts = tuple[int, int, int]
 NOTHING: Amounts = (0, 0, 0)

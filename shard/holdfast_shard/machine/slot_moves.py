@@ -13,7 +13,7 @@ import msgspec
 
 from holdfast.protocol.frames import decoder
 from holdfast.protocol.layout import Number
-from holdfast.protocol.messages import SlotTable
+from holdfast.protocol.messages import SlotTable, owners_of
 
 from .move_records import MoveNumber, Slots, TenantNumber
 
@@ -46,11 +46,6 @@ class MoveLog(msgspec.Struct, array_like=True, frozen=True):
 
 decode_move_record: Callable[[bytes], Move | MoveEnd] = decoder(Move | MoveEnd)  # type: ignore[arg-type]  # msgspec accepts unions
 decode_move_log: Final = decoder(MoveLog)
-
-
-def owners_of(table: SlotTable) -> list[int]:
-    """Return the group of each slot."""
-    return list(struct.unpack(f"<{len(table.groups) // _OWNER.size}H", table.groups))
 
 
 def may_begin(log: MoveLog, move: Move) -> bool:

@@ -14,8 +14,10 @@ from .members import Members
 
 
 class Admission:
-    """The checks of a caller's HELLO. Each raises the error to send. ``requires`` returns the level that callers must
-    support."""
+    """Checks a caller's HELLO. A check that fails raises the error that the caller should receive.
+
+    ``requires`` returns the level that callers must support.
+    """
 
     def __init__(self, formation: Formation, members: Members, requires: Callable[[], int]) -> None:
         self._formation = formation

@@ -18,13 +18,12 @@ from holdfast.protocol.cluster import Waiting
 from holdfast.protocol.frames import Kind, Options, encode
 from holdfast.protocol.layout import ControllerView, Layout
 from holdfast.protocol.levels import HARDENED
-from holdfast.protocol.messages import Msg, Welcome
+from holdfast.protocol.messages import Msg, Welcome, owners_of
 from holdfast.protocol.stream import Connection
 from holdfast.protocol.zones import nodes_in, zone_warnings
 
 from ..machine import MetaMachine
 from ..machine.layout import Arrangement
-from ..machine.slot_moves import owners_of
 from .control_messages import MoveReply, MoveRequest, NodeReport, Steps, decode_move_reply, decode_node_report
 from .executor import StepExecutor
 from .membership import MembershipPlan

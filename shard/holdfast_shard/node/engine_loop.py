@@ -234,34 +234,32 @@ class EngineLoop:
 
     def tick(self) -> None:
         """Write the time to the log of each group that this node leads. Call this before a graceful shutdown."""
-        if self._stopped or self.host.halted:
-            return
-        now = self._now()
-        try:
+
+        def write_times(now: float) -> None:
             for service in self.services.values():
                 service.tick(now)
-        except Exception as error:  # noqa: BLE001 - a disk failure is fatal for the node
-            self._fail(error)
-        self.wake()
+
+        self._drive(write_times)
 
     def transfer(self, group: int, target: int) -> None:
         """Hand a group that this node leads over to ``target``. Write the time first, so that no deadline moves."""
-        if self._stopped or self.host.halted:
-            return
-        now = self._now()
-        try:
+
+        def hand_over(now: float) -> None:
             self.services[group].tick(now)
             self.host.transfer(group, target, now)
-        except Exception as error:  # noqa: BLE001 - a disk failure is fatal for the node
-            self._fail(error)
-        self.wake()
+
+        self._drive(hand_over)
 
     def set_learners(self, group: int, nodes: tuple[int, ...]) -> None:
         """Make a group that this node leads replicate to ``nodes`` as well."""
+        self._drive(lambda now: self.host.set_learners(group, nodes, now))
+
+    def _drive(self, action: Callable[[float], None]) -> None:
+        """Call ``action`` with the present time and schedule a turn, unless the engine has stopped."""
         if self._stopped or self.host.halted:
             return
         try:
-            self.host.set_learners(group, nodes, self._now())
+            action(self._now())
         except Exception as error:  # noqa: BLE001 - a disk failure is fatal for the node
             self._fail(error)
         self.wake()

@@ -21,12 +21,13 @@ from holdfast.protocol.levels import KNOWN
 from holdfast.protocol.messages import Msg, NodeRecord
 from holdfast.protocol.tls import Certificates
 from holdfast.servers.formation import FormationError
+from holdfast.servers.links import resolve_all
 from holdfast.servers.logs import LogThrottle
 from holdfast.servers.visits import FAILURES
 
 from ..formation import FORMATION_FILE, IDENTITY_FILE, JOINED_FILE, fill_directory
 from ..raft.disk import LOCK_FILE, TEMPORARY_SUFFIX, Disk
-from .exchange import exchange, resolve_all
+from .exchange import exchange
 from .join_messages import Joined, JoinRequest, decode_joined, is_verdict
 from .members import MEMBERS_FILE, write_members
 

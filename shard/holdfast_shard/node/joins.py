@@ -48,14 +48,19 @@ COMMIT_S: Final = 2.0
 FORWARD_S: Final = 3.0
 """The longest time for which another node waits for the leader."""
 LOOK_S: Final = 0.01
+"""The interval at which the leader checks whether its proposal has been applied."""
 RETRY_MS: Final = 1000
+"""The time after which a newcomer should ask an overloaded node again."""
 
 log = logging.getLogger("holdfast.node")
 
 
 class JoinServer:
-    """``leading`` returns the meta group's state while this node leads that group, and ``propose`` writes to it.
-    ``down`` returns the nodes that seem to be down."""
+    """Handles the JOIN requests that reach this node.
+
+    ``leading`` returns the meta group's state while this node leads that group, and ``propose`` writes to it.
+    ``down`` returns the nodes that seem to be down.
+    """
 
     def __init__(
         self,

@@ -23,7 +23,10 @@ log = logging.getLogger("holdfast.node")
 
 
 class ReplicaKeeper:
-    """``on_added`` and ``on_removed`` receive the service of each replica that has been created or deleted."""
+    """Keeps the replicas of this node in line with the layout.
+
+    ``on_added`` and ``on_removed`` receive the service of each replica that has been created or deleted.
+    """
 
     def __init__(
         self,

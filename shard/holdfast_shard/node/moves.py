@@ -15,10 +15,11 @@ from typing import Final
 
 from holdfast.protocol.cluster import Waiting
 from holdfast.protocol.frames import Kind, Options, encode
+from holdfast.protocol.messages import owners_of
 
 from ..machine import MetaMachine
 from ..machine.move_records import MoveStatus, Obstacle
-from ..machine.slot_moves import Move, MoveEnd, owners_of
+from ..machine.slot_moves import Move, MoveEnd
 from .control_messages import MoveReply, MoveRequest
 from .requests import internal_request
 from .slot_planning import SlotPlan, Step, next_step

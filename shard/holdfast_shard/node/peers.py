@@ -21,12 +21,11 @@ from holdfast.protocol.messages import Hello, Msg, Role, Welcome, decode_refusal
 from holdfast.protocol.stream import Connection
 from holdfast.protocol.tls import Certificates
 from holdfast.servers.address_book import VERSION_MAX, Addresses, Reported, decode_addresses
-from holdfast.servers.links import Dialer
+from holdfast.servers.links import Dialer, resolve_all
 from holdfast.servers.visits import FAILURES, visit
 
 from ..formation import Formation
 from .environment import Clocks
-from .exchange import resolve_all
 from .members import Members
 from .old_copies import WriteNumbers
 
@@ -36,6 +35,7 @@ other, so one node must go first."""
 DOWN_S: Final = 2.0
 """The time without a connection after which a peer counts as down. It covers the wait before dialling."""
 SEEK_S: Final = 2.0
+"""The pause between two searches at the addresses of ``--join`` while no peer is connected."""
 
 _PEER: Final = int(Msg.PEER)
 

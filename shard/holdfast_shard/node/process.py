@@ -253,8 +253,7 @@ class Node:
 
     def instruments(self) -> Instruments:
         """Create the node's metric instruments. The caller must close them."""
-        # Imported lazily, so that a node without metrics saves the import time and the memory.
-        from .metrics import NodeMetrics  # noqa: PLC0415
+        from .metrics import NodeMetrics  # noqa: PLC0415 - a node without metrics saves the import time and the memory
 
         self._metrics = NodeMetrics(
             self.engine,

@@ -154,9 +154,8 @@ class QuotaBalancer:
         formation, members = self._formation, self._members
 
         def on_welcome(connection: Connection, welcome: Welcome) -> None:
-            if (welcome.cluster, welcome.node) != (formation.cluster, node) or not members.is_member(
-                node, welcome.identity
-            ):
+            is_expected = (welcome.cluster, welcome.node) == (formation.cluster, node)
+            if not is_expected or not members.is_member(node, welcome.identity):
                 raise WrongCluster("a different node answers at this address")
             self._links[node] = connection
             self._ids_told.pop(node, None)

@@ -122,7 +122,7 @@ class Owner(Protocol):
     def matched(self, peer: int, index: int) -> None: ...
 
 
-class _OwnerTransport(Transport):  # type: ignore[misc]
+class _OwnerTransport(Transport):  # type: ignore[misc]  # the library has no types
     """A PySyncObj transport that turns vote messages, the only ones that the library still sends, into callbacks."""
 
     def __init__(self, owner: Owner) -> None:
@@ -147,7 +147,7 @@ _ROLES: Final = (Role.FOLLOWER, Role.CANDIDATE, Role.LEADER)
 _LEADER: Final = Role.LEADER
 
 
-class Engine(SyncObj):  # type: ignore[misc]
+class Engine(SyncObj):  # type: ignore[misc]  # the library has no types
     """The Raft core of one replica. Every `now` argument is a time in seconds on the caller's clock."""
 
     _SyncObj__raftCommitIndex: int
@@ -283,49 +283,49 @@ class Engine(SyncObj):  # type: ignore[misc]
 
     # Overrides of library methods.
 
-    def _SyncObj__onBecomeLeader(self) -> None:  # noqa: N802
+    def _SyncObj__onBecomeLeader(self) -> None:  # noqa: N802 - the library's name
         SyncObj._SyncObj__onBecomeLeader(self)
         self._owner.became_leader()
 
-    def _SyncObj__sendNextNodeIdx(  # noqa: N802
+    def _SyncObj__sendNextNodeIdx(  # noqa: N802 - the library's name
         self,
         node: PeerNode,
         reset: bool = False,
-        nextNodeIdx: int | None = None,  # noqa: N803
+        nextNodeIdx: int | None = None,  # noqa: N803 - the library's name
         success: bool = False,
     ) -> None:
         assert success, "log mismatches must be rejected before they reach PySyncObj"
         assert nextNodeIdx is not None
         self._owner.matched(int(node), nextNodeIdx - 1)
 
-    def _SyncObj__getCurrentLogIndex(self) -> int:  # noqa: N802
+    def _SyncObj__getCurrentLogIndex(self) -> int:  # noqa: N802 - the library's name
         return self._log.last_index
 
-    def _SyncObj__getEntries(self, index: int, count: int | None = None) -> list[Entry]:  # noqa: N802
+    def _SyncObj__getEntries(self, index: int, count: int | None = None) -> list[Entry]:  # noqa: N802 - the library's name
         return self._log.entries(index, count)
 
-    def _SyncObj__generateRaftTimeout(self) -> float:  # noqa: N802
+    def _SyncObj__generateRaftTimeout(self) -> float:  # noqa: N802 - the library's name
         return FAR
 
-    def _SyncObj__applyLogEntries(self) -> bool:  # noqa: N802
+    def _SyncObj__applyLogEntries(self) -> bool:  # noqa: N802 - the library's name
         return False
 
-    def _SyncObj__sendAppendEntries(self) -> None:  # noqa: N802
+    def _SyncObj__sendAppendEntries(self) -> None:  # noqa: N802 - the library's name
         pass
 
-    def _SyncObj__tryLogCompaction(self) -> None:  # noqa: N802
+    def _SyncObj__tryLogCompaction(self) -> None:  # noqa: N802 - the library's name
         pass
 
-    def _checkCommandsToApply(self) -> None:  # noqa: N802
+    def _checkCommandsToApply(self) -> None:  # noqa: N802 - the library's name
         pass
 
-    def _SyncObj__loadDumpFile(self, clearJournal: bool) -> None:  # noqa: N802, N803
+    def _SyncObj__loadDumpFile(self, clearJournal: bool) -> None:  # noqa: N802, N803 - the library's name
         raise AssertionError("PySyncObj must not load snapshots")
 
-    def _SyncObj__doApplyCommand(self, command: bytes) -> None:  # noqa: N802
+    def _SyncObj__doApplyCommand(self, command: bytes) -> None:  # noqa: N802 - the library's name
         raise AssertionError("PySyncObj must not apply entries")
 
-    def _applyCommand(self, *_: object) -> None:  # noqa: N802
+    def _applyCommand(self, *_: object) -> None:  # noqa: N802 - the library's name
         raise AssertionError("PySyncObj must not queue commands")
 
 

@@ -264,29 +264,29 @@ class Log:
             self._configs = [config for config in self._configs if config.index <= self.last_index]
             self.on_config()
 
-    def setCurrentTerm(self, term: int, voted_for: int | None) -> None:  # noqa: N802
+    def setCurrentTerm(self, term: int, voted_for: int | None) -> None:  # noqa: N802 - the library's name
         assert term >= self.term, "the term must not decrease"
         self.vote_write = self._journal.append_vote(self._group, term, voted_for)
         self.term = term
         self.voted_for = voted_for
         self.on_vote()
 
-    def getCurrentTerm(self) -> int:  # noqa: N802
+    def getCurrentTerm(self) -> int:  # noqa: N802 - the library's name
         return self.term
 
-    def getVotedForNodeId(self) -> int | None:  # noqa: N802
+    def getVotedForNodeId(self) -> int | None:  # noqa: N802 - the library's name
         return self.voted_for
 
-    def setRaftCommitIndex(self, index: int) -> None:  # noqa: N802
+    def setRaftCommitIndex(self, index: int) -> None:  # noqa: N802 - the library's name
         assert index >= self.commit_index, "the commit index must not decrease"
         self.commit_index = index
 
-    def getRaftCommitIndex(self) -> int:  # noqa: N802
+    def getRaftCommitIndex(self) -> int:  # noqa: N802 - the library's name
         # At startup this is the snapshot's index. With a lower value, the library would scan every index from 1 in a
         # single tick. With a higher value, it could treat uncommitted entries as committed.
         return self.commit_index
 
-    def onOneSecondTimer(self) -> None:  # noqa: N802
+    def onOneSecondTimer(self) -> None:  # noqa: N802 - the library's name
         pass
 
     def _destroy(self) -> None:

@@ -11,12 +11,12 @@ from holdfast.protocol.frames import Kind, Status
 from holdfast.protocol.layout import Origin
 from holdfast.protocol.levels import NEWEST
 from holdfast.protocol.limits import MOVE_PAUSE_MS_MAX, SLOTS
-from holdfast.protocol.messages import GroupRecord, SlotTable
+from holdfast.protocol.messages import GroupRecord, SlotTable, owners_of
 from holdfast_shard.formation import pack_slots
 from holdfast_shard.machine import MetaMachine
 from holdfast_shard.machine.layout import Added, Committed
 from holdfast_shard.machine.quota_shares import NOTHING, Report, Usage
-from holdfast_shard.machine.slot_moves import Move, MoveEnd, owners_of
+from holdfast_shard.machine.slot_moves import Move, MoveEnd
 from tests.shard.machine.meta_driver import QUOTAS, Meta, create, record_with
 
 RECORD = replace(record_with(2, (1,), (1,), (2,)), table=SlotTable(1, pack_slots([1] * (SLOTS - 2) + [2, 2])))

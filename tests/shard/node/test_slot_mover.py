@@ -12,12 +12,11 @@ from msgspec.structs import replace
 from holdfast.protocol.changes import SetCluster
 from holdfast.protocol.frames import Kind, MarkKind, Options, QuotaShare, Status
 from holdfast.protocol.limits import SLOTS
-from holdfast.protocol.messages import SlotTable
+from holdfast.protocol.messages import SlotTable, owners_of
 from holdfast.protocol.names import slot_of
 from holdfast_shard.formation import pack_slots
 from holdfast_shard.machine import Genesis, LockMachine, build_entry
 from holdfast_shard.machine.move_records import MoveStatus
-from holdfast_shard.machine.slot_moves import owners_of
 from holdfast_shard.node import moves
 from holdfast_shard.node.control_messages import MoveReply
 from holdfast_shard.node.moves import RETRY_SLOT_S, TABLE_SPREAD_S, SlotMover
