@@ -51,8 +51,6 @@ class NodeReport(msgspec.Struct, frozen=True):
     zone: str = ""
     identity: str = ""
     """The identity of the node's disk, which differs from the layout's after ``node replace``."""
-    is_fresh: bool = False
-    """Whether the node replaces a lost disk and has not caught up yet."""
 
 
 class Transfer(msgspec.Struct, frozen=True):

@@ -155,7 +155,6 @@ class StepExecutor:
             self._keeper.version,
             zone=self._zone,
             identity=self._keeper.identity,
-            is_fresh=engine.is_fresh,
         )
 
     def history(self) -> History:

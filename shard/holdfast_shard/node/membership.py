@@ -98,11 +98,6 @@ class MembershipPlan:
                 need = f"group {group} needs {layout.replicas} nodes to be added{self._silent(layout.staying)}"
                 self.waiting.append(Waiting(group, "node_down", need))
                 return
-            # After a restart, such a node votes only once it has heard from a leader, which the group may never get.
-            if fresh := [node for node in sorted(nodes) if self._reports[node].is_fresh]:
-                need = f"group {group} is added when node {fresh[0]}, whose disk was replaced, has caught up"
-                self.waiting.append(Waiting(group, "catching_up", need))
-                return
             self.records.append(Added(group, {node: self._reports[node].identity for node in sorted(nodes)}))
 
     def _finish_joining(self, node: int, placement: Mapping[int, set[int]]) -> Waiting:

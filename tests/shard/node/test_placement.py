@@ -6,12 +6,11 @@ import random
 from collections import Counter
 
 import pytest
-from msgspec.structs import replace
 
 from holdfast.protocol.changes import RemoveNode, SetCluster
 from holdfast.protocol.layout import genesis_layout, meta_replicas
 from holdfast_shard.formation import new_formation
-from holdfast_shard.node.membership import GROUPS_ADDED_MAX, MembershipPlan
+from holdfast_shard.node.membership import GROUPS_ADDED_MAX
 from holdfast_shard.node.placement import MOVES_MAX, place
 from tests.shard.node.model_cluster import ModelCluster
 
@@ -67,15 +66,6 @@ def test_group_is_added_only_with_all_its_replicas():
     cluster.meta.make(SetCluster(groups=4))
     assert (cluster.run(), len(cluster.groups)) == ({3: "node_down"}, 3)
     assert cluster.plan().waiting[0].detail == "group 3 needs 3 nodes to be added, but node 3 does not respond"
-
-
-def test_group_is_not_founded_by_a_replacement_that_has_not_caught_up():
-    cluster = three_nodes()
-    cluster.meta.make(SetCluster(groups=3))
-    reports = cluster.reports()
-    plan = MembershipPlan(cluster.layout, reports | {2: replace(reports[2], is_fresh=True)})
-    plan.choose()
-    assert (plan.records, [(each.group, each.reason) for each in plan.waiting]) == ([], [(3, "catching_up")])
 
 
 def test_limited_number_of_groups_is_added_at_once():
