@@ -7,7 +7,7 @@ from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, replace
 
 import holdfast
-from holdfast.protocol.levels import COORDINATING
+from holdfast.protocol.levels import COORDINATING, HARDENED
 from holdfast.protocol.limits import WAIT_MS_MAX
 from holdfast.protocol.lockid import LockID
 from tests.simulation.loop import Process
@@ -105,7 +105,8 @@ class Recipe:
                 tokens = lock.tokens if isinstance(lock, holdfast.LockSet) else {lock.name: lock.token}
                 for name, token in tokens.items():
                     part = Part(grant, name, token)
-                    terms = Terms("shared" if shared else "exclusive", confirms=levels[watch.group_of(name)] >= 2)
+                    level = levels.get(watch.group_of(name), HARDENED)  # The group may have been added since.
+                    terms = Terms("shared" if shared else "exclusive", confirms=level >= 2)
                     asks.append(watch.asks(program.process, part, terms, program.who, floors.get(name, 0)))
                     asks[-1].granted()
                 asks[0].expect_report(grant)
