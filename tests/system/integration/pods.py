@@ -8,6 +8,7 @@ import shlex
 import signal
 import socket
 import subprocess
+from functools import cache
 from pathlib import Path
 from typing import Any
 
@@ -24,6 +25,7 @@ NODES = [f"holdfast-node-{number}" for number in range(4)]
 NODE_PORTS = (7001, 7002, 7004)
 
 
+@cache
 def pod_spec(name: str) -> dict[str, Any]:
     """Return the specification of a pod, which is named after its workload."""
     files = (BASE / file for file in ("nodes.yaml", "routers.yaml", "agents.yaml"))
@@ -50,6 +52,7 @@ class Pods:
             "HOLDFAST_ROUTER_GRPC": "",
         }
         kubectl.install(root)
+        self._script("sync", "#!/bin/sh\n")  # The real one waits for all writes of this machine.
         edits = f"s|localhost:8420|{self.router}|; s|/tls/|{root}/holdfast-router-tls/|"
         self._script("in-router", f"""#!/bin/sh\nexec sh -c "$(printf '%s' "$1" | sed '{edits}')"\n""")
         for pod in NODES:
@@ -87,7 +90,9 @@ class Pods:
     def _run(self, name: str, command: list[str], variables: dict[str, str]) -> subprocess.Popen[bytes]:
         with (self.root / f"{name}.log").open("ab") as log:
             environment = self._environment | variables
-            self.running[name] = subprocess.Popen(command, env=environment, stdout=log, stderr=log, process_group=0)
+            self.running[name] = subprocess.Popen(
+                command, env=environment, stdout=log, stderr=log, start_new_session=True
+            )
         return self.running[name]
 
     def _local(self, text: str, pod: str, container: dict[str, Any]) -> str:
