@@ -9,7 +9,7 @@ from typing import Final
 
 from .errors import InvalidArgument
 from .layout import Layout
-from .redact import quoted
+from .redact import quoted, without_secrets
 
 ZONE_PART_CHARS_MAX: Final = 63
 GROUPS_NAMED_MAX: Final = 8
@@ -28,7 +28,9 @@ def zone_rule(what: str) -> str:
 
 
 def check_zone(text: str, what: str = "zone") -> None:
-    """Raise :class:`InvalidArgument` unless the text is a zone or empty."""
+    """Raise :class:`InvalidArgument` unless the text is a zone or empty. Zones are public, so no secret is one."""
+    if without_secrets(text) != text:
+        raise InvalidArgument(f"{what} must be the name of a zone, got the secret {quoted(text)}")
     if not is_zone(text):
         raise InvalidArgument(f"{zone_rule(what)}, got {quoted(text)}")
 

@@ -24,6 +24,7 @@ from holdfast.protocol.addresses import SET_BY_KUBERNETES, join_address, typed_a
 from holdfast.protocol.agent import IDLE_LOCKS, MAX_HOLD_MS_DEFAULT, MAX_HOLD_MS_MAX
 from holdfast.protocol.characters import PYTHONS
 from holdfast.protocol.durations import typed_seconds
+from holdfast.protocol.join_tokens import parse_join_token
 from holdfast.protocol.limits import META_SILENCE_S, TRACES_PER_SECOND
 from holdfast.protocol.redact import REDACTED, has_key, quoted, without_secrets
 from holdfast.protocol.typed import cleaned, file_text, typed_flag, typed_integer, typed_path
@@ -78,6 +79,10 @@ def _address_list(text: str) -> str:
 def _zone(text: str) -> str:
     check_zone(text, "the zone")
     return text
+
+
+def _join_token(text: str) -> str:
+    return text and parse_join_token(text).text
 
 
 def _socket_path(text: str) -> Path:
@@ -243,7 +248,7 @@ SETTINGS: Final = (
     ),
     Setting(
         "join-token", (NODE,), "token from 'holdfast node token'; not an option, since it is secret", "TOKEN",
-        secret=True,
+        read=_join_token, secret=True,
     ),
     _file("join-token-file", (NODE,), "file with the token from 'holdfast node token'; it may appear later"),
     Setting(
