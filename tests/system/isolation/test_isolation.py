@@ -218,7 +218,8 @@ def test_status_shows_a_tenant_the_leaders_but_no_activity_of_other_tenants(serv
     shown = msgspec.to_builtins(status)
     assert {key for node in shown["nodes"] for key, value in node.items() if value} == {"node", "up", "groups"}
     assert {key for node in shown["nodes"] for group in node["groups"] for key, value in group.items() if value} <= {
-        "group", "role", "leader", "term", "ready", "level",  # 1 when it is not told
+        "group", "role", "leader", "term", "ready",
+        "level", "has_state",  # The SDK's defaults. The next test shows that the router does not send them.
     }  # fmt: skip
     assert shown["router"]["pid"] == 0
 
