@@ -48,6 +48,8 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_runtest_setup(item: pytest.Item) -> None:
+    if item.get_closest_marker("soak") and not item.get_closest_marker("long"):
+        pytest.fail("a test that is marked soak must also be marked long, or 'make test' runs it", pytrace=False)
     for mark in item.iter_markers("needs"):
         require(*mark.args)
 

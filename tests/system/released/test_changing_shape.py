@@ -17,10 +17,9 @@ TODAY = dict(os.environ)
 NODES = [f"node-{number}" for number in range(1, 6)]
 
 
+@pytest.mark.long
 @pytest.mark.timeout(300)
-@pytest.mark.parametrize(
-    "revision", [pytest.param(RELEASE_0_4, marks=pytest.mark.long), pytest.param(FIRST_RELEASE, marks=pytest.mark.soak)]
-)
+@pytest.mark.parametrize("revision", [RELEASE_0_4, pytest.param(FIRST_RELEASE, marks=pytest.mark.soak)])
 def test_upgraded_cluster_evens_out_its_replicas_and_changes_its_nodes(tmp_path, revision):
     before = environment_of(check_out(revision, tmp_path / "released"))
 
