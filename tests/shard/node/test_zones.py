@@ -38,6 +38,12 @@ def test_invalid_zone_is_rejected(zone):
         check_zone(zone, "--zone")
 
 
+@pytest.mark.parametrize("prefix", ["hf_abcdefghijkl_", "eu/hfj_c_0123456789ab_"])
+def test_secret_that_has_the_form_of_a_zone_is_rejected_and_hidden(prefix):
+    with pytest.raises(InvalidArgument, match=r"got the secret '\S+_<hidden>'$"):
+        check_zone(prefix + "S" * 43)
+
+
 def test_nodes_of_one_machine_share_no_group_and_get_equal_shares():
     cluster = cluster_in("a a a a b b b b c c c c", FIVE, *[THREE] * 24)
     assert cluster.run() == {}
