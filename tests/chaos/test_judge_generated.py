@@ -241,6 +241,7 @@ def _judge(examples: int) -> Counter[str]:
     return broken
 
 
+@pytest.mark.long
 def test_generated_history_is_accepted_unless_corrupted() -> None:
     broken = _judge(150)
     assert len(broken) == len(BREAKS)

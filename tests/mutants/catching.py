@@ -66,9 +66,9 @@ def catch(mutant: Mutant, *, every: bool = False) -> Result:
     return Result(mutant, tuple(catches), tuple(survived), time.monotonic() - began)
 
 
-def trouble_without_mutant(file: str) -> str:
+def trouble_without_mutant(file: str, long: bool = False) -> str:
     """Return an error message if the file has no tests or fails without a mutant, and an empty string otherwise."""
-    verdict = _run(Selection((file,)), "")
+    verdict = _run(Selection((file,), long=long), "")
     if verdict.failed or verdict.mistakes or verdict.why:
         return f"{file} fails without any mutant: {verdict.failed or verdict.why or verdict.mistakes[0]}"
     return "" if verdict.ran else f"{file} has no tests"
@@ -98,7 +98,7 @@ def _command(catcher: Catcher, name: str, verdict: Path) -> tuple[list[str], dic
         return [sys.executable, "-m", "tests.mutants.searching", name, *seeds, str(verdict)], environment
     command = [
         sys.executable, "-m", "pytest", "-q", "-p", "tests.mutants.plugin", "-p", "no:cacheprovider",
-        f"--timeout={TEST_S_MAX}", "-m", "not long", f"--mutant={name}", f"--verdict={verdict}",
-        *(["--mutant-children"] if catcher.children else []), *catcher.tests,
+        f"--timeout={TEST_S_MAX}", "-m", "not soak" if catcher.long else "not long", f"--mutant={name}",
+        f"--verdict={verdict}", *(["--mutant-children"] if catcher.children else []), *catcher.tests,
     ]  # fmt: skip
     return command, environment

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import re
 from pathlib import Path
-from random import Random
 
 import pytest
 
@@ -14,10 +13,8 @@ from tests.mutants.mutant import Mutant, Promise, Selection
 from tests.mutants.table import markdown
 from tests.shard.raft.regressions import ROWS
 
-QUICK = [each for each in MUTANTS if len(each.caught_by) == 1 and "simulation" not in str(each.caught_by)]
-SAMPLE = Random(20).sample(QUICK, 3)
-"""Three mutants that each have one catcher of about a second. ``make mutants`` runs all of them, which takes
-minutes."""
+SAMPLE = ["layout: a deposed controller's records count", "layout: a group waits at an even size"]
+"""Mutants that one quick test file catches. ``make mutants`` runs all of them, which takes minutes."""
 
 
 @pytest.mark.parametrize("each", MUTANTS, ids=lambda each: each.name)
@@ -45,9 +42,9 @@ def test_table_of_guards_in_the_docs_names_existing_mutants() -> None:
     assert set(names) <= {each.name for each in MUTANTS}
 
 
-@pytest.mark.parametrize("each", SAMPLE, ids=lambda each: each.name)
-def test_sampled_mutant_is_caught(each: Mutant) -> None:
-    result = catch(each)
+@pytest.mark.parametrize("name", SAMPLE)
+def test_sampled_mutant_is_caught(name: str) -> None:
+    result = catch(mutant(name))
     assert result.catches, result.survived
 
 

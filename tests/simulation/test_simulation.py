@@ -28,7 +28,7 @@ WITH_RECIPES = (38, 41, 67)
 """Three seeds that together use all recipes."""
 
 
-@pytest.mark.parametrize("seed", [0, 1, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(2, 8))])
+@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(1, 8))])
 def test_simulated_run_violates_no_guarantee(seed: int) -> None:
     """Each run has at least 500 operations and 5 faults. ``make sim`` runs many more seeds."""
     assert first_failure([seed]) is None

@@ -440,6 +440,7 @@ MESSAGES = st.one_of(
 
 
 @pytest.mark.parametrize("messages", [MESSAGES, ADMIN_MESSAGES], ids=["locks and sessions", "administration"])
+@pytest.mark.long
 def test_arbitrary_messages_get_only_documented_statuses(
     service: LocalCluster, messages: st.SearchStrategy[Any]
 ) -> None:

@@ -12,25 +12,26 @@ from tests.shard.machine.comparison import TRACES, agree, drawn
 from tests.shard.machine.traces import coordinating_trace, moving_trace, trace
 
 # Shrinking is disabled: Hypothesis would only shrink the seed, while a trace gets shorter by dropping steps.
-run = settings(max_examples=TRACES, deadline=None, phases=[Phase.explicit, Phase.reuse, Phase.generate])
+run = settings(deadline=None, phases=[Phase.explicit, Phase.reuse, Phase.generate])
 
 
-@run
-@given(st.randoms(use_true_random=True))
-def test_machine_matches_reference_on_random_traces(rng: Random) -> None:
-    agree(*drawn(rng))
+@pytest.mark.parametrize(
+    ("make", "count"),
+    [
+        (trace, 30),
+        (coordinating_trace, 15),
+        (moving_trace, 30),
+        pytest.param(trace, TRACES, marks=pytest.mark.long),
+        pytest.param(coordinating_trace, 100, marks=pytest.mark.long),
+    ],
+)
+def test_machine_matches_reference_on_random_traces(make, count: int) -> None:
+    @settings(run, max_examples=count)
+    @given(st.randoms(use_true_random=True))
+    def compare(rng: Random) -> None:
+        agree(*drawn(rng, make))
 
-
-@settings(run, max_examples=100)
-@given(st.randoms(use_true_random=True))
-def test_machine_matches_reference_on_marks_claims_and_tree_locks(rng: Random) -> None:
-    agree(*drawn(rng, coordinating_trace))
-
-
-@settings(run, max_examples=30)
-@given(st.randoms(use_true_random=True))
-def test_machine_matches_reference_while_slots_move(rng: Random) -> None:
-    agree(*drawn(rng, moving_trace))
+    compare()
 
 
 @pytest.mark.long

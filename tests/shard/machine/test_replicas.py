@@ -152,6 +152,7 @@ def run_out(machine: LockMachine) -> bytes:
     return machine.digest
 
 
+@pytest.mark.long
 def test_digest_does_not_depend_on_hash_seed() -> None:
     code = (
         "from tests.shard.machine.test_replicas import *\n"

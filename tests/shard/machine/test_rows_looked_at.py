@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import pytest
+
 from holdfast.protocol.frames import Kind, Options, Status
 from holdfast.protocol.limits import READ_ROWS_PER_GROUP_REQUEST_MAX, SESSION_ID_BYTES, SLOTS
 from holdfast_shard.machine import LockMachine
@@ -27,6 +29,7 @@ def test_listing_locks_or_holds_reports_the_number_of_rows_scanned() -> None:
     assert mine.look(Kind.GET, "a1").token == mine.look(Kind.LIST, options=Options(cursor="x")).token - 1 == 0
 
 
+@pytest.mark.long
 def test_truncated_list_reports_rows_scanned_so_far() -> None:
     cluster = Cluster(LockMachine(GENESIS))
     mine = cluster.client()

@@ -67,7 +67,7 @@ class Fresh:
         up = ("up", "--nodes", "1", "--listen", "127.0.0.1:0", "--data", self.folder / "data")
         return self.run(self.bin / "holdfast", *up, "--", self.bin / "python", "program.py", **variables)
 
-    def test(self, *tests: str) -> None:
+    def test(self, *tests: str, marks: str = "not long") -> None:
         """Run tests from the checkout against the package installed in this environment."""
-        options = ("-q", "-m", "not long", "-p", "no:cacheprovider")
+        options = ("-q", "-m", marks, "-p", "no:cacheprovider")
         self.run(self.bin / "python", "-m", "pytest", *options, *tests, cwd=ROOT)

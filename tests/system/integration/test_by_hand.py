@@ -34,6 +34,7 @@ def start(deployment: Deployment, directories: list[Path], formation: Path) -> s
     return deployment.run("router", "router", "--formation", str(formation), "--listen", "127.0.0.1:0")
 
 
+@pytest.mark.long
 def test_manually_deployed_cluster_recovers_from_lost_disk(deployment: Deployment, tmp_path: Path) -> None:
     out = tmp_path / "cluster"
     addresses = ",".join(f"127.0.0.1:{port}" for port in free_ports(3))

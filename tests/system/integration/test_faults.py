@@ -39,6 +39,7 @@ async def test_paused_leader_is_replaced_and_resumes_safely(cluster: LocalCluste
     assert cluster.status().diverged() == []
 
 
+@pytest.mark.long
 async def test_guarantees_hold_when_all_nodes_are_killed_and_restart_from_disk(cluster: LocalCluster) -> None:
     report = await run(cluster, kill_all, rounds=1, clients=32, names=100, pause_s=0.2)
     assert report.violations() == []

@@ -115,6 +115,7 @@ with holdfast.sync.connect() as client:
     assert output_of(cluster, program) == "1 2 True"
 
 
+@pytest.mark.long
 def test_lock_object_shared_by_threads_is_mutually_exclusive(cluster: LocalCluster) -> None:
     program = """
 import threading, time
@@ -191,6 +192,7 @@ with holdfast.sync.connect() as client:
     assert output_of(cluster, program.replace("ROUNDS", str(ROUNDS))) == "0 []"
 
 
+@pytest.mark.long
 async def test_lock_object_shared_by_tasks_stays_exclusive_under_cancellation(cluster: LocalCluster) -> None:
     chance = random.Random(7)
     latest = together = 0

@@ -108,6 +108,7 @@ async def connected(cluster: LocalCluster, key: str) -> holdfast.Client:
             await asyncio.sleep(0.05)
 
 
+@pytest.mark.long
 async def test_whole_quota_is_usable_in_any_group_and_never_exceeded(cluster: LocalCluster) -> None:
     async with tenant_of(cluster, "acme") as tenant:
         for groups in ((1,), (2,), (1, 2)):

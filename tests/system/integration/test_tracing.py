@@ -26,6 +26,7 @@ from holdfast.v1.locks_pb2_grpc import LockServiceStub
 from loadtests.harness.local_agent import local_agent
 from loadtests.harness.otlp_receiver import OtlpReceiver
 
+pytestmark = pytest.mark.long
 PARENT = "00f067aa0ba902b7"
 BELOW_THE_ROUTER = {
     "router queue": ("holdfast-router", "router acquire"),
@@ -180,7 +181,6 @@ async def test_exemplars_refer_to_spans_and_all_metrics_are_exported(cluster, re
     await until(lambda: families.keys() <= {metric.name.replace(".", "_") for _, metric in receiver.metrics()})
 
 
-@pytest.mark.long
 async def test_unresponsive_collector_blocks_neither_locks_nor_shutdown(monkeypatch):
     monkeypatch.setenv("OTEL_EXPORTER_OTLP_TIMEOUT", "3600")
     monkeypatch.setenv("OTEL_BSP_SCHEDULE_DELAY", "10")

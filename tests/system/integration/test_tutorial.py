@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 
+pytestmark = pytest.mark.long
 PAGE = (Path(__file__).parents[3] / "docs" / "guide" / "tutorial.md").read_text()
 
 
