@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from typing import Any
 
-from holdfast_router.operations import session_parts
+from holdfast.protocol.session_notes import Note
+from holdfast_router.operations import locks, session_parts
 from holdfast_router.operations.session_parts import Parts, Survey
 
 from .mutant import Mutant, Promise, Selection, patch
@@ -29,9 +30,12 @@ async def _introduces_nothing(self: Parts, group: int, survey: Survey) -> None:
     pass
 
 
-async def _keeps_old_excuses(self: Parts, group: int, survey: Survey) -> None:
-    survey.current = dict
-    await _INTRODUCE(self, group, survey)
+async def _introduces_to_sealed_parts(self: Parts, group: int, survey: Survey) -> None:
+    await self.write({group: Note(is_excused=True)}, survey.parts)
+
+
+def _distrusts_any_two(self: Survey, group: int) -> bool:
+    return group in self.missing and len(self.missing) > 1
 
 
 def _formed_like_the_table(self: Parts, core: Any, key: Any, leaders: Any, formed_groups: int = 0) -> None:
@@ -39,7 +43,6 @@ def _formed_like_the_table(self: Parts, core: Any, key: Any, leaders: Any, forme
 
 
 _INIT = Parts.__init__
-_INTRODUCE = Parts._introduce
 
 MUTANTS = (
     Mutant(
@@ -47,8 +50,20 @@ MUTANTS = (
         patch(Parts, "_introduce", _introduces_nothing), _OUTAGES,
     ),
     Mutant(
-        "an old excuse stays when a session enters a new group", Promise.ONE_HOLDER,
-        patch(Parts, "_introduce", _keeps_old_excuses), _OUTAGES,
+        "a part that is not sealed yet does not learn of a new group", Promise.ONE_HOLDER,
+        patch(Parts, "_introduce", _introduces_to_sealed_parts), _OUTAGES,
+    ),
+    Mutant(
+        "a session survives the loss of a lock's part and of the note about it", Promise.ONE_HOLDER,
+        patch(Survey, "_may_have_lost_note", lambda self, group: False), _OUTAGES,
+    ),
+    Mutant(
+        "a session ends when it enters two new groups at once", Promise.FULL_TIME,
+        patch(Survey, "_may_have_lost_note", _distrusts_any_two), _OUTAGES,
+    ),
+    Mutant(
+        "a session of an earlier release cannot use a part that is not sealed yet", Promise.FREE,
+        patch(locks, "is_missing", lambda answer: False), _OUTAGES,
     ),
     Mutant(
         "a lock in a new group is noted only in another new group", Promise.ONE_HOLDER,

@@ -16,9 +16,9 @@ out excused from the groups that are added later. Its part in such a group is se
 note about that group. Whichever part a router reaches therefore names all groups that may hold a lock, however old the
 router's slot table is. A session from below level 5 always needs its first parts, and uses notes only for later ones.
 
-No part may excuse both a lock's part and the part that has noted the lock, or it would not notice that both have
-expired. Later parts are opened together and are all excused at first, so one of the first parts must note their locks.
-And before a session with later parts seals any part, it withdraws the excuses that are no longer needed.
+A single part may have the only note about a lock, and excuses do not show that it is safe to ignore that part. If two
+parts are missing, either of them may therefore have held locks. The exception is a pair of later parts, which are all
+missing until they are sealed. For that reason, one of the session's first parts must note the locks of a later part.
 """
 
 from __future__ import annotations
@@ -130,8 +130,14 @@ class Survey:
         """Return whether a caller that has seen these change numbers may rely on a lock in this group."""
         if group == self._key.home_group and not any(part.is_announced for part in self.parts.values()):
             return True
+        if self._may_have_lost_note(group):
+            return True
         note = self.note(group)
         return note.holds or (known is not None and known.get(group, 0) != note.change)
+
+    def _may_have_lost_note(self, group: int) -> bool:
+        """Return whether this part is missing together with another that may have had the only note about its locks."""
+        return group in self.missing and len(self.missing) > 1 and min(self.missing) <= self._first_groups
 
     def current(self) -> dict[int, Note]:
         """Return an up-to-date note about every part. The notes excuse exactly the parts that were not reached."""
@@ -359,6 +365,10 @@ class Parts:
         Raises ``SessionLost`` if the session has ended, or if it has lost locks in one of these groups.
         """
         survey = await self._survey_for_opening(groups)
+        if max(groups) > self.first_groups and (first := [n for n in survey.missing if n <= self.first_groups]):
+            # Later parts count as missing until they are sealed, which would end a session that lacks a first part.
+            await self.reopen(first)
+            survey = await self._survey_for_opening(groups)
         wanted = {*groups, *range(self.last_group + 1, max(groups))} - survey.parts.keys()
         if wanted.isdisjoint(groups):
             return
@@ -372,8 +382,8 @@ class Parts:
             opened.check(Status.OK, Status.INVALID)
         read = await self.each(self.read_any, ready, insist=True)
         found = {n: msgspec.convert(one.detail, PartView) for n, one in read.answers.items() if one.status == Status.OK}
-        if found and (last_group := max(self.last_group, *found)) > self.first_groups:
-            await self._introduce(last_group, survey)
+        if found and max(found) > self.first_groups:
+            await self._introduce(max(found), survey)
         # Check again. Any earlier part in these groups has ended by now, so the notes cover all the locks that it held.
         notes = {**(await self._survey_for_opening(found)).current(), OWN: Note()}
         sealed = await self.each(lambda group: self.seal(group, found[group.number], notes), found, insist=True)
@@ -381,16 +391,16 @@ class Parts:
             raise Unavailable(f"the session could not be opened in shard group {min(groups)}: try again")
 
     async def _introduce(self, group: int, survey: Survey) -> None:
-        """Give every part a note about the session's highest group, and withdraw the excuses of the parts that exist.
+        """Give every part a note about a group that was added later.
 
         Another router may be opening a part at the same time. Either its OPEN comes first and the part gets the note
         in the second round, or that router finds the note of the first round when it checks before sealing.
         """
-        notes = {group: Note(is_excused=True), **survey.current()}
+        notes = {group: Note(is_excused=True)}
         written = await self.each(lambda each: self.keep(each, notes=notes), survey.parts, insist=True)
         written.check(Status.OK, Status.CHANGED)
         written.require(written.silent)
-        options = Options(session=self.key.session, metadata=pack_notes({group: notes[group]}))
+        options = Options(session=self.key.session, metadata=pack_notes(notes))
         ttl_ms = min(self.key.ttl_ms, OPENING_MS)
         unsealed = await self.each(
             lambda each: ask(self.core, Kind.KEEPALIVE, options=options, group=each, ttl_ms=ttl_ms),

@@ -163,7 +163,7 @@ class SessionOperations:
             else:
                 _check_incarnation(key, views)
         empty: set[int] = set()
-        if survey is not None and len(survey.silent) == 1:
+        if survey is not None and len(survey.silent) == 1 and not survey.missing:
             empty = {number for number in survey.silent if not survey.note(number).holds}
         done = await parts.everywhere(
             lambda group: ask(core, Kind.END, options=_ending(parts.reference(group.number)), group=group),
@@ -360,8 +360,6 @@ async def _reopen(parts: Parts, survey: Survey | None, seen: Mapping[int, int] |
     numbers = [*serving_groups(parts.core)[parts.last_group :]]
     if survey is not None:
         numbers += [number for number in survey.missing if not survey.may_hold(number, seen)]
-    # A first part may have to note the locks of later ones, so the other parts must not excuse both at once.
-    numbers = [number for number in numbers if number <= parts.first_groups] or numbers
     # No part is opened while a group is down. That includes the meta group, without which routers refuse OPEN.
     if not numbers or any(map(parts.is_down, range(META_GROUP, max(parts.last_group, *numbers) + 1))):
         return False

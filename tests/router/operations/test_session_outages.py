@@ -487,27 +487,111 @@ async def test_lock_in_a_new_group_is_not_granted_if_only_another_new_part_can_n
 
 
 @with_four_groups
-@pytest.mark.parametrize("reopened", ["never", "last", "by a keepalive"])
-async def test_session_is_lost_with_a_new_part_and_the_once_excused_part_that_noted_its_lock(cluster, reopened):
-    session = await session_from_before_growth(cluster, 3)
-    cluster.down = {1}
+@pytest.mark.parametrize(
+    ("groups", "holder", "witness", "excused_by"),
+    [(4, 1, 2, "partial keepalive"), (4, 1, 2, "late write"), (3, 4, 1, "late write"), (3, 1, 4, "partial keepalive")],
+)
+async def test_session_is_lost_with_a_part_and_the_only_part_that_noted_its_lock(
+    cluster, groups, holder, witness, excused_by
+):
+    session = await session_from_before_growth(cluster, groups)
+    cluster.serving = 4
     await session.keep()
+    pair = {holder, witness}
+    others = {1, 2, 3, 4} - pair
+    if excused_by == "partial keepalive":
+        cluster.down = pair
+        await session.keep(allow_partial=True)
+    else:  # The excuses from two earlier outages arrive after they were withdrawn.
+        parts = cluster.routers[0].operations._sessions._parts(cluster.node.caller(cluster.routers[0]), session.text)
+        await parts.write(dict.fromkeys(pair, Note(is_excused=True)), others)
+    cluster.down = others
+    await session.acquire(holder)
     cluster.down = set()
-    if reopened != "never":
-        await session.expire_in(1)
-    if reopened == "by a keepalive":
-        cluster.serving = 4
-        with pytest.MonkeyPatch.context() as patched:  # The keepalive's response and its update of the notes are lost.
-            patched.setattr(session_parts.Survey, "news", lambda survey: {})
-            await cluster.call("keep_session", KeepSession(session=session.text, seen=session.seen))
-    await open_part_without_a_lock(cluster, session, 4)
-    await open_part_without_a_lock(cluster, session, 1)
-    cluster.down = {2, 3}
-    await session.acquire(4)
-    cluster.down = set()
-    for group in (1, 4):
+    for group in pair:
         await session.expire_in(group)
-    with pytest.raises(SessionLost):
+    for attempt in (session.keep, lambda: session.acquire(witness), lambda: session.acquire(holder), session.keep):
+        with pytest.raises(SessionLost):
+            await attempt()
+    assert (await session.keep(allow_partial=True)).partial
+
+
+@with_four_groups
+async def test_end_is_uncertain_if_the_only_note_about_the_group_that_is_down_has_expired(cluster):
+    session = await cluster.session()
+    cluster.down = {2}
+    await session.keep()
+    cluster.down = {3, 4}
+    await session.acquire(1)
+    await session.expire_in(2)
+    cluster.down = {1}
+    with pytest.raises(OutcomeUnknown):
+        await session.end()
+
+
+@with_four_groups
+@pytest.mark.parametrize("by_acquire", [False, True])
+async def test_session_that_was_created_during_an_outage_survives_growth(cluster, by_acquire):
+    cluster.serving, cluster.down = 2, {2}
+    session = await cluster.session()
+    grants = [await session.acquire(1)]
+    cluster.serving, cluster.down = 4, set()
+    if by_acquire:
+        grants.append(await session.acquire(4))
+    assert names((await session.keep()).locks) == names(grants)
+    assert set(await session.parts()) == {1, 2, 3, 4}
+
+
+def before_next_seal(monkeypatch, action):
+    """Delay the next SEAL until ``action`` has run."""
+    seal, actions = session_parts.Parts.seal, [action]
+
+    async def seal_late(*given):
+        if actions:
+            await actions.pop()()
+        return await seal(*given)
+
+    monkeypatch.setattr(session_parts, "OPENING_MS", TTL_MS)
+    monkeypatch.setattr(session_parts.Parts, "seal", seal_late)
+
+
+@with_four_groups
+async def test_session_survives_growth_that_fails_before_the_new_parts_are_sealed(cluster, monkeypatch):
+    session = await session_from_before_growth(cluster, 2)
+    grant = await session.acquire(2)
+
+    async def fail_new_groups():
+        cluster.down = {3, 4}
+
+    before_next_seal(monkeypatch, fail_new_groups)
+    with pytest.raises(Unavailable):
+        await session.acquire(4)
+    cluster.down = set()
+    assert names((await session.keep()).locks) == {grant.name}
+    assert (await session.acquire(4)).token
+
+
+@with_four_groups
+async def test_part_that_is_about_to_be_sealed_learns_of_a_group_that_another_router_enters(cluster, monkeypatch):
+    session, grants = await session_from_before_growth(cluster, 2), []
+
+    async def enter_group_4():
+        grants.append(await session.acquire(4))
+
+    before_next_seal(monkeypatch, enter_group_4)
+    grants.append(await session.acquire(3))
+    cluster.serving, cluster.down = 3, {1, 2}
+    assert names((await session.keep(allow_partial=True)).locks) == names(grants)
+
+
+@with_four_groups
+async def test_session_without_notes_seals_the_part_in_which_it_got_a_lock(cluster):
+    session = await session_from_before_growth(cluster, 2, has_notes=False)
+    await session.in_group(3, Kind.OPEN, TTL_MS)  # Another router has opened the part, but has not sealed it yet.
+    grant = await session.acquire(3)
+    assert names((await session.keep()).locks) == {grant.name}
+    cluster.down = {3}
+    with pytest.raises(Unavailable):
         await session.keep()
 
 
