@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from holdfast.protocol.session_notes import Note
-from holdfast_router.operations import locks, session_parts
+from holdfast_router.operations import locks, session_parts, sessions
 from holdfast_router.operations.session_parts import Parts, Survey
 
 from .mutant import Mutant, Promise, Selection, patch
@@ -56,6 +56,10 @@ MUTANTS = (
     Mutant(
         "a session survives the loss of a lock's part and of the note about it", Promise.ONE_HOLDER,
         patch(Survey, "_may_have_lost_note", lambda self, group: False), _OUTAGES,
+    ),
+    Mutant(
+        "a retry takes a session's first groups for later ones", Promise.ONE_HOLDER,
+        patch(sessions, "last_group_in", lambda incarnation: 2), _OUTAGES,
     ),
     Mutant(
         "a session ends when it enters two new groups at once", Promise.FULL_TIME,

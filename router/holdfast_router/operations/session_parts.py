@@ -187,9 +187,14 @@ class Parts:
         return max(self.first_groups, self._last_seen)
 
     @property
+    def highest_known_group(self) -> int:
+        """The highest group that this router has heard of, or 0."""
+        return max(self._leaders(), default=0)
+
+    @property
     def may_have_grown(self) -> bool:
         """Whether this router has heard of a group that the session did not have at first."""
-        return max(self._leaders(), default=0) > self.first_groups
+        return self.highest_known_group > self.first_groups
 
     def is_noted(self, group: int) -> bool:
         """Return whether the other parts keep a note about the part in this group."""

@@ -45,7 +45,7 @@ from .requests import (
     session_state,
 )
 from .session_parts import OPENING_MS, Parts, Responses, Survey, ended, serving_groups, why_over
-from .signed_text import CURSOR, SESSION, Cursor, SessionKey, TextSigner
+from .signed_text import CURSOR, SESSION, Cursor, SessionKey, TextSigner, last_group_in, sealed_incarnation
 
 _DIGITS_MAX: Final = len(str(TOKEN_MAX))
 
@@ -265,13 +265,14 @@ async def _seal(parts: Parts, last_group: int, opened: Responses, *, is_shared: 
     read = _whole(await parts.each(parts.read_any, opened.answers, insist=True))
     views = {number: msgspec.convert(answer.detail, PartView) for number, answer in sorted(read.answers.items())}
     incarnation = _incarnation(views) if is_shared else b""
-    if last_group <= 2:
-        incarnation = incarnation[1:].ljust(INCARNATION_BYTES - 1, b"\0") + bytes([min(views)])  # See ``home_group``.
-    elif is_shared:
-        incarnation = incarnation[1:] + b"\0"
+    if is_shared or last_group <= 2:
+        incarnation = sealed_incarnation(incarnation, last_group, min(views) if last_group <= 2 else 0)
     earlier = next((view.incarnation for view in views.values() if view.incarnation), incarnation)
-    if earlier != incarnation:  # The cluster may have had fewer groups during that attempt.
-        last_group = max(number for number, view in views.items() if view.incarnation == earlier)
+    if earlier != incarnation:
+        # The cluster may have had other groups during that attempt. All handles must agree on the first groups.
+        known, last_group = max(last_group, parts.highest_known_group), last_group_in(earlier)
+        if not 0 < last_group <= known:
+            raise Unavailable("an earlier attempt opened the session in groups unknown to this router: try again")
     parts.key = SessionKey(
         parts.key.session, parts.key.ttl_ms, earlier, True, last_group, max(opened.silent, default=0)
     )
@@ -280,8 +281,7 @@ async def _seal(parts: Parts, last_group: int, opened: Responses, *, is_shared: 
         kept = await _keep_parts(parts, KeepSession(session=""), {})
         parts.key = replace(parts.key, absent_group=max((*kept.silent, *kept.missing), default=0))
         return kept
-    # A later attempt that sees fewer groups must learn of the others.
-    notes = ({last_group: Note()} if is_shared else {}) | dict.fromkeys(opened.silent, Note(is_excused=True))
+    notes = dict.fromkeys(opened.silent, Note(is_excused=True))
     return _whole(await parts.each(lambda group: parts.seal(group, views[group.number], notes), views, insist=True))
 
 

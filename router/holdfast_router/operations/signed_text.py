@@ -61,6 +61,17 @@ class SessionKey(msgspec.Struct, array_like=True, frozen=True, omit_defaults=Tru
         return group <= self.last_group and group != self.absent_group
 
 
+def sealed_incarnation(digest: bytes, last_group: int, home_group: int) -> bytes:
+    """Return an incarnation that ends with the values on which all attempts to create a session must agree."""
+    ending = last_group.to_bytes(2, "big") + bytes([home_group])
+    return digest.ljust(INCARNATION_BYTES, b"\0")[len(ending) :] + ending
+
+
+def last_group_in(incarnation: bytes) -> int:
+    """Return the ``last_group`` that was passed to :func:`sealed_incarnation`."""
+    return int.from_bytes(incarnation[-3:-1], "big")
+
+
 class Cursor(msgspec.Struct, array_like=True, frozen=True):
     """The position at which the next page starts. ``what`` and ``prefix`` identify the listing that the cursor belongs
     to."""

@@ -607,6 +607,23 @@ async def test_retry_after_the_groups_have_changed_gets_the_same_session(cluster
     assert names((await retried.keep()).locks) == {grant.name}
 
 
+@with_four_groups
+async def test_retry_that_sees_fewer_groups_does_not_take_the_others_for_later_ones(cluster):
+    request = os.urandom(16)
+    session = await cluster.session(request)
+    cluster.serving = 2
+    retried = await cluster.session(request)
+    cluster.down = {3, 4}
+    await session.keep(allow_partial=True)
+    cluster.down = {1, 2}
+    await session.acquire(3)
+    cluster.down = set()
+    for group in (3, 4):
+        await session.expire_in(group)
+    with pytest.raises(SessionLost):
+        await retried.keep()
+
+
 @pytest.mark.parametrize(("owners", "serving"), [((1, 2, 3), 3), ((1, 2, 4, 5), 2)])
 def test_new_session_skips_the_groups_after_one_without_slots(owners, serving):
     core = SimpleNamespace(all_groups=lambda: [SimpleNamespace(number=number) for number in owners])
