@@ -140,7 +140,10 @@ def test_refused_change_exits_with_1(router, capfd):
     ("arguments", "message"),
     [
         (["--yes"], "nothing to change"),
-        (["--replicas", "2", "--yes"], "must be 1, 3 or 5, got 2"),
+        (["--replicas", "2", "--yes"], "must be 1, 3 or 5, got '2'"),
+        (["--replicas", "many", "--yes"], "must be 1, 3 or 5, got 'many'"),
+        (["--groups", "0", "--yes"], "must be an integer from 1 to 4096, got '0'"),
+        (["--groups", "1.5", "--yes"], "must be an integer from 1 to 4096, got '1.5'"),
         (["--replicas", "3", "--yes", "--timeout", "soon"], "not a duration"),
         (["--leader-zone", "eu/a/1", "--yes"], "--leader-zone must be NAME or REGION/NAME"),
         (["--groups", "0", "--yes"], "--groups"),

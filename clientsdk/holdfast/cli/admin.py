@@ -18,6 +18,7 @@ from holdfast.protocol.metadata import metadata_bytes
 from . import credentials
 from .durations import moment_ms
 from .exits import Exit, Stop
+from .integers import integer
 from .output import Json, day, note, print_json, print_rows, printable
 
 T = TypeVar("T")
@@ -111,7 +112,9 @@ def end(
 
 
 def audit(
-    limit: Annotated[int, typer.Option(min=1, help="Maximum number of records to show, newest first.")] = 100,
+    limit: Annotated[
+        int, typer.Option(metavar="N", parser=integer(1), help="Maximum number of records to show, newest first.")
+    ] = 100,
     tenant: Annotated[
         str, typer.Option(metavar="ID", help="Show only records about or by this tenant, which may have been deleted.")
     ] = "",

@@ -13,6 +13,7 @@ from holdfast.protocol.installation import install_command
 from holdfast.protocol.typed import file_text, typed_path
 
 from .exits import Exit, Stop
+from .integers import integer
 from .output import note
 
 _T = TypeVar("_T")
@@ -37,7 +38,8 @@ def certs(
         typer.Option(metavar="NAME", help="Host name or IP address that clients use for a router. Repeatable."),
     ] = None,
     days: Annotated[
-        int, typer.Option(min=1, max=3650, help="Number of days for which the certificates are valid.")
+        int,
+        typer.Option(metavar="N", parser=integer(1, 3650), help="Number of days for which the certificates are valid."),
     ] = 365,
 ) -> int:
     """Create certificates for trying out TLS.

@@ -15,6 +15,7 @@ from holdfast.protocol.cluster import ClusterInfo, GroupInfo, NodeInfo, SetClust
 from holdfast.protocol.layout import REPLICA_COUNTS
 from holdfast.protocol.limits import SLOTS
 from holdfast.protocol.messages import META_GROUP
+from holdfast.protocol.redact import quoted
 from holdfast.protocol.typed import cleaned
 from holdfast.protocol.zones import check_zone
 
@@ -22,6 +23,7 @@ from .admin import ask
 from .confirmation import Yes, confirm, require_terminal
 from .durations import seconds
 from .exits import Exit, Stop
+from .integers import integer
 from .output import Json, day, duration, note, print_json, print_rows, printable
 
 TIMEOUT: Final = "10m"
@@ -70,13 +72,20 @@ def wait(timeout: Timeout = TIMEOUT, as_json: Json = False) -> int:
     return Exit.OK
 
 
+def _replica_count(text: str) -> int:
+    if cleaned(text) not in map(str, REPLICA_COUNTS):
+        raise typer.BadParameter(f"must be 1, 3 or 5, got {quoted(text)}")
+    return int(cleaned(text))
+
+
 @cluster.command(name="set")
 def set_(
     groups: Annotated[
-        int | None, typer.Option(metavar="N", min=1, max=SLOTS, help="Number of lock groups that share the slots.")
+        int | None,
+        typer.Option(metavar="N", parser=integer(1, SLOTS), help="Number of lock groups that share the slots."),
     ] = None,
     replicas: Annotated[
-        int | None, typer.Option(metavar="1|3|5", help="Number of replicas of each lock group.")
+        int | None, typer.Option(metavar="1|3|5", parser=_replica_count, help="Number of replicas of each lock group.")
     ] = None,
     leader_zone: Annotated[
         str | None, typer.Option(metavar="ZONE", help="Region or zone in which to keep leaders; '' for any.")
@@ -119,8 +128,6 @@ def _check(wanted: SetCluster) -> None:
         raise typer.BadParameter(
             "nothing to change: pass --groups, --replicas, --leader-zone, --pause or --end-old-claims"
         )
-    if wanted.replicas not in (None, *REPLICA_COUNTS):
-        raise typer.BadParameter(f"must be 1, 3 or 5, got {wanted.replicas}", param_hint="--replicas")
     check_zone(wanted.leader_zone or "", "--leader-zone")
 
 

@@ -23,6 +23,7 @@ from .admin import Tenant, ask, owner_of
 from .durations import seconds
 from .exits import Exit, Stop
 from .inspect import Name, Prefix
+from .integers import integer
 from .output import Json, day, duration, print_json, print_rows, printable
 
 INTERVAL_S_MIN = 1.0
@@ -36,7 +37,8 @@ def history(
     name: Name,
     tenant: Tenant = "",
     limit: Annotated[
-        int, typer.Option(min=1, max=HISTORY_MAX, help="Number of past holders to show, newest first.")
+        int,
+        typer.Option(metavar="N", parser=integer(1, HISTORY_MAX), help="Number of past holders to show, newest first."),
     ] = 20,
     as_json: Json = False,
 ) -> int:
@@ -110,7 +112,9 @@ def _caller(each: HolderDetail | WaiterDetail | PastHoldDetail) -> tuple[object,
 def top(
     prefix: Prefix = "",
     tenant: Tenant = "",
-    limit: Annotated[int, typer.Option(min=1, max=CONTENDED_SHOWN_MAX, help="Maximum number of locks to show.")] = 20,
+    limit: Annotated[
+        int, typer.Option(metavar="N", parser=integer(1, CONTENDED_SHOWN_MAX), help="Maximum number of locks to show.")
+    ] = 20,
     interval: Annotated[str, typer.Option(help="Time between screen updates.")] = "2s",
     as_json: Json = False,
 ) -> int:

@@ -16,11 +16,14 @@ from .cluster import TIMEOUT, NoWait, Timeout, change
 from .confirmation import Yes
 from .durations import seconds
 from .exits import Exit, Stop
+from .integers import integer
 from .output import Json, day, note, print_json, printable
 
 
 def remove(
-    node: Annotated[int, typer.Argument(metavar="N", min=1, help="Number of the node, as in 'holdfast cluster show'.")],
+    node: Annotated[
+        int, typer.Argument(metavar="N", parser=integer(1), help="Number of the node, as in 'holdfast cluster show'.")
+    ],
     cancel: Annotated[bool, typer.Option("--cancel", help="Keep a node that is still leaving.")] = False,
     yes: Yes = False,
     no_wait: NoWait = False,

@@ -19,6 +19,7 @@ from .redact import has_key, quoted
 _BLANK: Final = re.compile(r"\A[\s\u200b\ufeff]+|(?<![\s\u200b\ufeff])[\s\u200b\ufeff]+\Z")
 _QUOTES: Final = ('""', "''", "``", "\u201c\u201d", "\u2018\u2019", "\u201e\u201c")
 _DIGITS_MAX: Final = 40
+INTEGER_MAX: Final = 2**63 - 1
 
 
 def cleaned(text: str) -> str:
@@ -61,7 +62,7 @@ def typed_path(text: str | os.PathLike[str], base: Path | None = None) -> Path:
     return base / os.path.expanduser(text)
 
 
-def typed_integer(text: str, least: int = 0, most: int = 2**63 - 1) -> int:
+def typed_integer(text: str, least: int = 0, most: int = INTEGER_MAX) -> int:
     """Parse a decimal integer from ``least`` to ``most``."""
     digits = cleaned(text)
     try:

@@ -1,0 +1,21 @@
+"""Parses the integers of command-line options and arguments."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+import typer
+
+from holdfast.protocol.typed import INTEGER_MAX, typed_integer
+
+
+def integer(least: int, most: int = INTEGER_MAX) -> Callable[[str | int], int]:
+    """Return a ``parser`` for an integer from ``least`` to ``most``. It raises ``typer.BadParameter``."""
+
+    def parse(value: str | int) -> int:
+        try:
+            return typed_integer(str(value), least, most)  # Typer also passes the default, which is an integer.
+        except ValueError as error:
+            raise typer.BadParameter(str(error)) from None
+
+    return parse
