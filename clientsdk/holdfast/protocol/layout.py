@@ -129,10 +129,6 @@ class Layout(Struct, frozen=True):
     def group(self, number: int) -> GroupLayout | None:
         return next((each for each in self.groups if each.group == number), None)
 
-    def groups_of(self, node: int) -> list[int]:
-        """Return the groups of which the node should have a replica."""
-        return [each.group for each in self.groups if each.includes(node)]
-
 
 def check_replica_count(replicas: int) -> None:
     """Raise :class:`InvalidArgument` unless a lock group may have this number of replicas."""

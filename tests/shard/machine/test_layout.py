@@ -26,7 +26,7 @@ def test_layout_of_a_new_cluster_follows_from_its_genesis(meta):
     layout = meta.machine.layout
     assert (layout.version, layout.replicas, layout.staying) == (0, 3, [1, 2, 3, 4, 5])
     assert layout.group(2) == GroupLayout(2, (2, 3, 4))
-    assert [layout.groups_of(node) for node in (1, 5, 6)] == [[0, 1], [0], []]
+    assert [[each.group for each in layout.groups if each.includes(node)] for node in (1, 5, 6)] == [[0, 1], [0], []]
 
 
 def test_number_of_replicas_changes_once_and_is_audited(meta):
@@ -128,9 +128,9 @@ def test_withdrawn_newcomer_stays_until_no_late_command_can_promote_it(meta):
     since = meta.machine.version
     meta.arrange(Committed(1, (1, 2, 3), 10, since - 1))
     assert meta.machine.layout.group(1) == GroupLayout(1, (1, 2, 3), 10, {}, {4: since})
-    assert 1 in meta.machine.layout.groups_of(4)
+    assert meta.machine.layout.group(1).includes(4)
     meta.arrange(Committed(1, (1, 2, 3), 11, since))
-    assert 1 not in meta.machine.layout.groups_of(4)
+    assert not meta.machine.layout.group(1).includes(4)
 
 
 def test_withdrawn_newcomer_that_a_late_command_has_promoted_is_a_voter(meta):

@@ -142,7 +142,7 @@ def test_cancelled_removal_withdraws_the_replacements():
     cluster.step()
     cluster.meta.make(RemoveNode(3, cancel=True))
     assert cluster.run() == {}
-    assert (cluster.voters, cluster.layout.groups_of(4)) == ([THREE, THREE], [])
+    assert (cluster.voters, cluster.groups_of(4)) == ([THREE, THREE], [])
 
 
 def test_meta_group_counts_nodes_that_are_down_but_not_those_that_leave():
