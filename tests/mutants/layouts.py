@@ -64,6 +64,7 @@ MUTANTS = (
     _mutant("a newcomer is withdrawn at once", patch(layout, "_with_wanted", _withdraws_at_once)),
     _mutant("any new list ends a withdrawal", patch(layout, "_may_be_promoted", lambda *_: False), _MACHINE),
     _mutant("a newcomer with an old layout is promoted", patch(MembershipPlan, "knows_its_replica", lambda *_: True)),
+    _mutant("a newcomer that may not vote is promoted", patch(MembershipPlan, "may_vote", lambda *_: True)),
     _mutant("a voter is removed before its replacement", patch(membership, "_has_surplus", lambda g, _: g.outgoing)),
     _mutant("a group waits at an even size", patch(membership, "_needed_together", lambda _: 1)),
     _mutant("an unreachable voter is kept", patch(_Placement, "_replace_unreachable", lambda *_: None)),

@@ -32,6 +32,8 @@ class ReplicaReport(msgspec.Struct, frozen=True):
     """For each learner of this leader, whether it has caught up."""
     moves: MoveStatus | None = None
     """The status without the last result, if the replica leads a lock group at a level at which slots can move."""
+    may_always_vote: bool = False
+    """Whether the replica may grant votes, even after a power loss. It need not be a voter."""
 
 
 class NodeReport(msgspec.Struct, frozen=True):

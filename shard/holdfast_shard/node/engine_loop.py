@@ -173,6 +173,10 @@ class EngineLoop:
         self.wake()
         return service
 
+    def may_always_vote(self, replica: Replica) -> bool:
+        """Return whether a replica may vote, and whether this node's disk says so if it replaces a lost one."""
+        return replica.may_vote and (not self.is_fresh or replica.group in self._caught_up)
+
     def note_caught_up_groups(self) -> None:
         """Record the groups in which this replacement may vote, because another group may never catch up."""
         for group, replica in self.host.replicas.items():

@@ -147,7 +147,10 @@ class StepExecutor:
     def report(self) -> NodeReport:
         now, engine = self._now(), self._engine
         return NodeReport(
-            tuple(_report_of(replica, self._move_status(group)) for group, replica in engine.host.replicas.items()),
+            tuple(
+                _report_of(replica, self._move_status(group), may_always_vote=engine.may_always_vote(replica))
+                for group, replica in engine.host.replicas.items()
+            ),
             {peer: now - at for peer, at in self.connected_at.items()},
             self._syncs.read(sum(engine.syncs.counts), now),
             self._lateness.read(engine.timer_calls, now),
@@ -218,7 +221,7 @@ class StepExecutor:
         return replica.proposes and replica.term == transfer.term and transfer.target in _streaming(replica)
 
 
-def _report_of(replica: Replica, moves: MoveStatus | None) -> ReplicaReport:
+def _report_of(replica: Replica, moves: MoveStatus | None, *, may_always_vote: bool) -> ReplicaReport:
     return ReplicaReport(
         replica.group,
         replica.term,
@@ -231,6 +234,7 @@ def _report_of(replica: Replica, moves: MoveStatus | None) -> ReplicaReport:
         replica.committed_config if replica.has_state else None,
         dict(replica.learners),
         moves and replace(moves, last=MoveResult()),
+        may_always_vote,
     )
 
 

@@ -155,9 +155,12 @@ class MembershipPlan:
         return report is not None and report.layout_version >= group.newcomers[node]
 
     def can_promote(self, group: GroupLayout, leader: ReplicaReport, node: int) -> bool:
+        return self.may_vote(group, node) and leader.learners.get(node, False) and self.knows_its_replica(group, node)
+
+    def may_vote(self, group: GroupLayout, node: int) -> bool:
+        """Return whether a newcomer would vote even after a power loss. A group of two elects no leader without it."""
         own = self._replicas[group.group].get(node)
-        has_state = own is not None and own.committed is not None
-        return has_state and leader.learners.get(node, False) and self.knows_its_replica(group, node)
+        return own is not None and own.may_always_vote
 
     def _choose_learners(self, group: GroupLayout, leader: int) -> None:
         present = self._replicas[group.group][leader].learners

@@ -30,6 +30,8 @@ class ModelCluster:
         self.meta = Meta(record_with(nodes, *members))
         self.groups = [Group(VoterList(each, 0, 0), each[0], set(each)) for each in members]
         self.down = set()
+        self.fresh = set()
+        """The replacements of lost disks that have not recorded that they may vote."""
         self.zones = {}
         self.synced = dict.fromkeys(range(1, nodes + 1), self.layout)
         """The layout that each node has stored."""
@@ -45,6 +47,10 @@ class ModelCluster:
     @property
     def voters(self):
         return [group.config.voters for group in self.groups]
+
+    def groups_of(self, node):
+        """Return the groups of which the node should have a replica."""
+        return [each.group for each in self.layout.groups if each.includes(node)]
 
     def reports(self):
         up = self.up
@@ -65,7 +71,8 @@ class ModelCluster:
         config, leads = group.config, node == self._leader(group)
         streaming = tuple(each for each in config.voters if leads and each != node and each not in self.down)
         learners = dict(group.learners) if leads else {}
-        return ReplicaReport(number, 1, 9, 9, node in config.voters, leads, streaming, config.index, config, learners)
+        votes, keeps_vote = node in config.voters, node not in self.fresh
+        return ReplicaReport(number, 1, 9, 9, votes, leads, streaming, config.index, config, learners, None, keeps_vote)
 
     def _has_majority(self, voters):
         return 2 * len(set(voters) - self.down) > len(voters)

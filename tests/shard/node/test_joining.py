@@ -165,6 +165,8 @@ async def test_sole_voter_on_a_replacement_that_never_catches_up_elects_itself_a
     new.kill()
     replicas = (await cluster.start(new)).engine.host.replicas
     assert {group for group, replica in replicas.items() if replica.may_vote} == {0, *before}
+    reports = cluster.nodes[1].executor.report().replicas
+    assert {each.group for each in reports if each.may_always_vote} == {0, *before}
     await until(lambda: led() == before)
     assert new.exists(FRESH_FILE)
 

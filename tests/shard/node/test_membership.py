@@ -139,13 +139,22 @@ def test_only_a_voter_with_a_higher_term_shows_that_a_leader_is_deposed(node, le
     assert plan.learners == ({1: (4, 5)} if 1 in leaders else {})
 
 
+def test_newcomer_is_promoted_only_once_it_would_still_vote_after_a_restart():
+    """Otherwise a power loss could leave a group of two voters that cannot elect a leader."""
+    cluster = five_nodes((1,), replicas=3)
+    cluster.fresh.update([2, 3, 4, 5])
+    assert (cluster.run(), cluster.voters[1]) == ({1: "catching_up"}, (1,))
+    cluster.fresh.clear()
+    assert (cluster.run(), len(cluster.voters[1])) == ({}, 3)
+
+
 def test_newcomer_that_goes_down_is_withdrawn_after_an_unchanged_list():
     cluster = five_nodes((1,), replicas=3)
     until(cluster, lambda _: cluster.groups[1].learners, copies=False)
     cluster.down.update([2, 4, 5])
     assert cluster.run() == {1: "node_down"}
     assert cluster.groups[1].history == [(1,)]
-    assert cluster.layout.groups_of(2) == cluster.layout.groups_of(3) == [0]
+    assert cluster.groups_of(2) == cluster.groups_of(3) == [0]
 
 
 def test_newcomer_that_only_the_controller_has_not_heard_from_is_kept():
