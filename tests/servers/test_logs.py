@@ -5,6 +5,7 @@ from __future__ import annotations
 import datetime
 import json
 import logging
+import subprocess
 import sys
 from pathlib import Path
 
@@ -43,3 +44,30 @@ def test_traceback_is_part_of_same_log_line() -> None:
     assert list(line) == ["event", "level", "timestamp", "exception"]
     assert str(line["exception"]).startswith("Traceback (most recent call last):\n")
     assert str(line["exception"]).splitlines()[-1].startswith("TypeError: ")
+
+
+def test_only_the_tls_error_of_a_connection_that_was_given_up_is_not_logged() -> None:
+    program = """
+import asyncio, socket, uvloop
+from holdfast.servers.logs import configure_logs
+
+async def main():
+    loop = asyncio.get_running_loop()
+    ours, theirs = socket.socketpair()
+    transport, _ = await loop.create_connection(asyncio.Protocol, sock=ours)
+    transport.abort()
+    await asyncio.sleep(0)
+    try:
+        transport.write(b"x")
+    except RuntimeError as closed:
+        loop.call_exception_handler({"message": "Fatal error on SSL protocol", "exception": closed})
+        loop.call_exception_handler({"message": "a callback failed", "exception": closed})
+    loop.call_exception_handler({"message": "Fatal error on SSL protocol", "exception": RuntimeError("a bug")})
+
+configure_logs()
+uvloop.run(main())
+"""
+    logged = subprocess.run([sys.executable, "-c", program], check=True, timeout=60, capture_output=True).stderr
+    callback, bug = map(json.loads, logged.splitlines())
+    assert callback["event"] == "a callback failed"
+    assert bug["exception"] == "RuntimeError: a bug"

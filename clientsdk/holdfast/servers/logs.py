@@ -68,10 +68,22 @@ def _hidden(value: Any) -> Any:
     return [_hidden(each) for each in value] if isinstance(value, list | tuple) else value
 
 
+def _is_worth_logging(record: logging.LogRecord) -> bool:
+    """Reject uvloop's report that it could not finish a TLS handshake on a connection that it had closed itself.
+
+    That happens when an attempt to connect is cancelled just as the peer's handshake arrives. Nothing was sent on the
+    connection yet, and the caller has given it up.
+    """
+    error = record.exc_info[1] if record.name == "asyncio" and record.exc_info else None
+    is_closed = isinstance(error, RuntimeError) and str(error).endswith("the handler is closed")
+    return not (is_closed and record.getMessage().startswith("Fatal error on SSL protocol"))
+
+
 def configure_logs(level: int | str = logging.INFO) -> None:
     """Log JSON lines to standard error. ``level`` is a number or one of ``settings.LOG_LEVELS``."""
     handler = logging.StreamHandler(sys.stderr)
     handler.setFormatter(JsonLines())
+    handler.addFilter(_is_worth_logging)
     logging.basicConfig(level=level.upper() if isinstance(level, str) else level, handlers=[handler], force=True)
 
 
