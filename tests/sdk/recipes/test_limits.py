@@ -51,8 +51,9 @@ async def test_lock_set_counts_a_retry_delay_from_the_rejection_and_not_from_the
     throttle(wire, 3, group=2)
     began_ms = core.clock()
     async with sim.skipping():
-        await client.lock_all(names, wait=10).acquire()
-    assert core.clock() - began_ms < 9000
+        held = await client.lock_all(names, wait=10).acquire()
+    assert 8000 <= wire.sent_ms[Kind.ACQUIRE] - began_ms < 9000
+    await held.release()
 
 
 async def test_lock_set_that_is_throttled_beyond_its_wait_raises_throttled_and_holds_nothing(

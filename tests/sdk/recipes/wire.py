@@ -13,6 +13,8 @@ class Wire:
     def __init__(self, client: holdfast.Client) -> None:
         self.link = client._link
         self.batches: list[list[Kind]] = []
+        self.sent_ms: dict[Kind, float] = {}
+        """The time at which each kind of operation was last sent."""
         self.loses: Callable[[int, list[Kind]], bool] = lambda group, kinds: False
         self._send, self.link.send = self.link.send, self._note
 
@@ -21,6 +23,7 @@ class Wire:
             kinds = [Kind(kind) for kind in decode_batch(decode_request(body).batch).kinds]
             if kinds != [Kind.REGISTER]:
                 self.batches.append(kinds)
+            self.sent_ms.update(dict.fromkeys(kinds, self.link.core.clock()))
             if self.loses(group, kinds):
                 return
         self._send(message, group, request, body)
