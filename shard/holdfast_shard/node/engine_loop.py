@@ -35,8 +35,8 @@ SNAPSHOT_PAUSE_S: Final = 0.010
 All replicas of a group start their snapshots at the same log entry and must keep serving meanwhile. A million rows take
 about twenty seconds, during which the log keeps growing.
 """
-LOAD_PAUSE_S: Final = 0.002
-"""The pause between two steps of loading a snapshot. It is short, because the leader keeps its log meanwhile."""
+LOAD_PAUSE_S: Final = 0.006
+"""The pause between two steps of loading a snapshot. It is shorter, because the leader keeps its log meanwhile."""
 TURNS_MAX: Final = 8
 """The maximum number of consecutive engine and journal rounds before the loop returns to the sockets."""
 TURN_S: Final = 0.01

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Collection, Iterable, Mapping
-from typing import Final
 
 from holdfast.protocol.cluster import Waiting
 from holdfast.protocol.layout import GroupLayout, Layout
@@ -20,9 +19,6 @@ from ..machine.move_records import MoveStatus
 from .control_messages import Configure, NodeReport, ReplicaReport, Transfer
 from .placement import place, wanted_size
 from .planning import find_leaders, has_caught_up, replicas_by_group
-
-GROUPS_ADDED_MAX: Final = 4
-"""The most groups that one log entry adds. Each needs a quota share for every tenant."""
 
 
 class MembershipPlan:
@@ -60,7 +56,7 @@ class MembershipPlan:
         self._record_zones()
         if self.records:
             return  # The placement must take the new zones into account.
-        new = range(len(self._layout.groups), self._layout.lock_groups + 1)[: GROUPS_ADDED_MAX if may_add else 0]
+        new = self._next_groups() if may_add else []
         placement = self._place(new, keep=is_placed and not new)
         self._add_groups({group: placement[group] for group in new})
         for group in self._layout.groups:
@@ -70,6 +66,16 @@ class MembershipPlan:
         for node in self._layout.nodes:
             if node.state == "joining":
                 self.waiting.append(self._finish_joining(node.node, placement))
+
+    def _next_groups(self) -> list[int]:
+        """Return the group to add now, if any.
+
+        A group is added only when the one added before has a leader. Each needs a quota share for every tenant and a
+        snapshot on its nodes, and several at once would delay the callers of the other groups.
+        """
+        last = self._layout.groups[-1]
+        has_started = last.origin is None or last.group in self.leaders
+        return [last.group + 1] if has_started and last.group < self._layout.lock_groups else []
 
     def move_statuses(self) -> dict[int, MoveStatus]:
         """Return the status of each group whose leader can take part in a move of slots."""

@@ -33,6 +33,10 @@ UNREACHED_POLL_MAX_S: Final = 0.2
 """The longest time between two looks while the leader of the source or the target is not reached."""
 REPEAT_S: Final = 0.5
 """The time after which a step or record that has had no effect is sent again."""
+REST_FACTOR: Final = 3
+"""The time between two moves, as a multiple of the time that the last one took. Callers have the nodes meanwhile."""
+REST_MAX_S: Final = 0.25
+"""The longest such time. A move that took longer was mostly waiting."""
 TABLE_SPREAD_S: Final = 1.0
 """The time that routers get to learn a new slot table before the claims of release 0.4.0 are ended."""
 
@@ -132,11 +136,13 @@ class SlotMover:
             if meta.move is None:
                 await self._record(move)
                 continue
+            began = self._now()
             _log("moving slots", move, move.slots)
             end = await self._carry_out(move)
             while meta.move == move:
                 await self._record(end)
             _log("moved slots", move, end.slots)
+            await asyncio.sleep(min(REST_FACTOR * (self._now() - began), REST_MAX_S))
 
     def _finished(self, task: asyncio.Task[None]) -> None:
         self._task = None

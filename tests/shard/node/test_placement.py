@@ -10,7 +10,6 @@ import pytest
 from holdfast.protocol.changes import RemoveNode, SetCluster
 from holdfast.protocol.layout import genesis_layout, meta_replicas
 from holdfast_shard.formation import new_formation
-from holdfast_shard.node.membership import GROUPS_ADDED_MAX
 from holdfast_shard.node.placement import MOVES_MAX, place
 from tests.shard.node.model_cluster import ModelCluster
 
@@ -68,10 +67,10 @@ def test_group_is_added_only_with_all_its_replicas():
     assert cluster.plan().waiting[0].detail == "group 3 needs 3 nodes to be added, but node 3 does not respond"
 
 
-def test_limited_number_of_groups_is_added_at_once():
+def test_groups_are_added_one_at_a_time():
     cluster = three_nodes()
     cluster.meta.make(SetCluster(groups=12))
-    assert len(cluster.plan().records) == GROUPS_ADDED_MAX
+    assert len(cluster.plan().records) == 1
     assert (cluster.run(), len(cluster.groups)) == ({}, 13)
 
 
