@@ -14,7 +14,9 @@ def bytes_of(machine: LockMachine, number: int) -> int:
     """Return the size of all objects that belong to a tenant's rows and indexes."""
     table = machine._lock_table
     pending = [table.tenants.get(number), table.sessions.get(number), *(slot.get(number) for slot in table.tables)]
-    seen, size = {id(table.timers), *map(id, table.timers._buckets)}, 0
+    # All tenants share the group's timers and its index of request ids, so only this tenant's entries count.
+    pending += [key for in_slot in table.request_index.values() for key in in_slot if key[0] == number]
+    seen, size = {id(table.timers), *map(id, table.timers._buckets), id(table.request_index)}, 0
     while pending:
         item = pending.pop()
         if id(item) not in seen and not isinstance(item, type):
