@@ -3,9 +3,13 @@
 from __future__ import annotations
 
 from collections import Counter
+from typing import NamedTuple
 
+from holdfast.protocol.frames import Kind, Status
 from holdfast.protocol.levels import HARDENED
+from holdfast.protocol.limits import MOVE_SLOT_ROWS_MAX
 from holdfast_shard.machine import LockMachine
+from holdfast_shard.machine.move_records import ExportSlots, ImportSlots, MovedRequest, decode_move_step
 from tests.shard.machine.measures import bytes_of, work_max
 from tests.simulation.entries import Operation
 from tests.simulation.watch import NEIGHBOUR, TENANT, Watch
@@ -20,8 +24,15 @@ OPERATION_BYTES = 400
 """The memory allowed for an operation's records in the bounded lists of responses, request ids and past holds."""
 
 
-def work_by_tenant(machine: LockMachine) -> dict[int, int]:
-    return {tenant: machine.work_of(tenant) for tenant in TENANTS}
+class Reading(NamedTuple):
+    """A tenant's counters before an entry."""
+
+    work: int
+    held: int
+
+
+def read_counters(machine: LockMachine) -> dict[int, Reading]:
+    return {tenant: Reading(machine.work_of(tenant), machine.usage_of(tenant)[0]) for tenant in TENANTS}
 
 
 class Costs:
@@ -38,15 +49,23 @@ class Costs:
         """Allow for the history that a restored group has kept of the operations in ``earlier``."""
         self._operations += earlier._operations
 
-    def check(self, machine: LockMachine, index: int, operations: list[Operation], before: dict[int, int]) -> None:
-        """Check the costs of an entry. ``before`` is the result of :func:`work_by_tenant` before the entry."""
+    def check(self, machine: LockMachine, index: int, operations: list[Operation], before: dict[int, Reading]) -> None:
+        """Check the costs of an entry. ``before`` is the result of :func:`read_counters` before the entry."""
         counts = Counter(each.tenant for each in operations)
         self._operations += counts
+        taken = (each for each in operations if each.kind == Kind.MOVE and each.status == Status.OK)
+        steps = [decode_move_step(each.options.change) for each in taken]
+        imported = (row for step in steps if isinstance(step, ImportSlots) for row in step.rows)
+        self._operations.update(row.tenant for row in imported if isinstance(row, MovedRequest))
+        has_moved = any(isinstance(step, ExportSlots | ImportSlots) for step in steps)
         if machine._lock_table.work.deferred:
             self._watch.world.count("state: work deferred")
         for tenant in TENANTS:
             self._units_max[tenant] = max(self._units_max[tenant], sum(machine.usage_of(tenant)))
-            work, limit = machine.work_of(tenant) - before[tenant], work_max(counts[tenant])
+            # A move has its own limit. Each mark that leaves or arrives within that limit counts as an operation.
+            marks = abs(machine.usage_of(tenant)[0] - before[tenant].held) if has_moved else 0
+            work = machine.work_of(tenant) - before[tenant].work
+            limit = work_max(counts[tenant] + min(marks, MOVE_SLOT_ROWS_MAX))
             if work > limit and machine.level >= HARDENED:
                 text = f"group {self._group}, entry {index}: tenant {tenant} took {work} steps of {limit}"
                 self._watch.violate("an entry's work is bounded", text)

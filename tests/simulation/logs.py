@@ -27,7 +27,7 @@ from holdfast_shard.machine import META_GROUP, EntryResult, LockMachine, MetaMac
 from holdfast_shard.machine.base import BaseMachine, parse_entry
 from holdfast_shard.machine.rows import OF_HELD, STOLEN, DelegatedHold
 from holdfast_shard.raft import Proposal, Replica
-from tests.simulation.costs import Costs, work_by_tenant
+from tests.simulation.costs import Costs, Reading, read_counters
 from tests.simulation.entries import Entries, Place, operations_of, row_of
 from tests.simulation.lateness import Lateness
 from tests.simulation.membership import Membership
@@ -227,9 +227,9 @@ class Logs:
     ) -> EntryResult:
         group = replica.group
         log = self._logs.setdefault(group, _Log())
-        work, rows = {}, {}
+        counters, rows = {}, {}
         if index > log.frontier and isinstance(machine, LockMachine):
-            work, rows = work_by_tenant(machine), self.slots.before(machine, payload or b"")
+            counters, rows = read_counters(machine), self.slots.before(machine, payload or b"")
         result = machine.apply(index, term, payload)
         known = log.digests.get(index)
         if known is not None:
@@ -241,7 +241,7 @@ class Logs:
             log.frontier = index
             log.digests[index] = machine.digest
             self.membership.committed(replica, machine, index, term)
-            self._first(group, log, machine, index, term, payload, result, work, rows)
+            self._first(group, log, machine, index, term, payload, result, counters, rows)
         return result
 
     def _violate(self, rule: str, text: str) -> None:
@@ -256,7 +256,7 @@ class Logs:
         term: int,
         payload: bytes | None,
         result: EntryResult,
-        work: dict[int, int],
+        counters: dict[int, Reading],
         rows: dict[str, Before],
     ) -> None:
         world = self._world
@@ -290,7 +290,7 @@ class Logs:
         steals = {each.place for each in operations if each.tenant == TENANT and each.options.steal}
         if any(each.kind == Kind.MOVE for each in operations):
             self.slots.check(group, machine, rows, names)
-        self._costs[group].check(machine, index, operations, work)
+        self._costs[group].check(machine, index, operations, counters)
         self._entries[group].check(machine, index, operations, result.events)
         for event in result.events:
             if event.kind == EventKind.GRANTED:
