@@ -23,7 +23,8 @@ def check_out(revision: str, directory: Path) -> Path:
     require("git", partial(_why_unknown, revision))
     archive = subprocess.run(["git", "archive", revision], cwd=_ROOT, capture_output=True, check=True).stdout
     with tarfile.open(fileobj=io.BytesIO(archive)) as tree:
-        tree.extractall(directory, filter="data")
+        tree.extraction_filter = getattr(tarfile, "data_filter", None)  # Debian 12's Python 3.11.2 has no filters.
+        tree.extractall(directory)
     return directory
 
 
