@@ -235,9 +235,12 @@ async def test_silent_router_or_peer_is_disconnected_and_responsive_one_is_kept(
 
     secret, number = cluster.formation["secret"], cluster.formation["cluster"]
     cluster.nodes.pop(3).stop()
+    writes = encode({me[2]: 1 << 40})  # A low number would be refused as that of an old copy.
     took = await asyncio.gather(
         seconds_until_closed(Hello(PROTOCOL_VERSION, Role.ROUTER, secret, number, levels=KNOWN)),
-        seconds_until_closed(Hello(PROTOCOL_VERSION, Role.NODE, secret, number, me[0], me[2], levels=KNOWN)),
+        seconds_until_closed(
+            Hello(PROTOCOL_VERSION, Role.NODE, secret, number, me[0], me[2], levels=KNOWN, writes=writes)
+        ),
     )
     assert min(took) > LINK_LOOK_S * LINK_SILENT_LOOKS - 0.1
     assert not answering.closed.is_set()
