@@ -72,7 +72,7 @@ def test_links_can_be_cut_and_restored_and_can_lose_or_delay_packets(network: Ne
     network.lose(HOST, 50)
     assert DATAGRAMS * 0.3 < _arrive(network)[0] < DATAGRAMS * 0.7
     network.keep(HOST)
-    network.slow(HOST, rate_kbit=800, wait_max_ms=400)
+    network.slow(HOST, rate_kbit=160, wait_max_ms=400)  # Even a stalled sender is faster than this.
     arrived, late_s = _arrive(network)
     assert 0 < arrived < DATAGRAMS
     assert late_s > 0.2
