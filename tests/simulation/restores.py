@@ -60,7 +60,7 @@ class Circumstances:
     fault: str = ""
     """The fault that hits the new cluster while it is closed."""
     loses_disk: bool = False
-    """Whether a node of the new cluster is replaced before it has ever run."""
+    """Whether a node of the new cluster is replaced before it has ever run, if its groups have other replicas."""
 
 
 def drawn_circumstances(world: World) -> Circumstances:
@@ -226,10 +226,11 @@ class Disaster:
         world, how, chance = self._world, self._how, self._world.stream("restored cluster")
         numbers = range(1, len(self._nodes) + 1)
         addresses = [f"node{number}:{NODE_PORT}" for number in numbers]
+        replicas = 3 if len(addresses) >= 3 else 1
         disks = {number: SimDisk(seed=number, sector_bytes=SECTOR_BYTES) for number in numbers}
         with Backup(path) as backup, mock.patch("secrets.token_hex", lambda size: chance.randbytes(size).hex()):
             restore = Restore(
-                backup, addresses, replicas=3 if len(addresses) >= 3 else 1, closed_ms=int(TTL_S * 1000),
+                backup, addresses, replicas=replicas, closed_ms=int(TTL_S * 1000),
                 rerun_windows=how.rerun_windows, now_ms=self._now_ms(how.restorer_ahead_s),
             )  # fmt: skip
             restore.fill(disks)
@@ -244,7 +245,7 @@ class Disaster:
         file = FormationFile(formation.cluster, formation.secret, formation.nodes, formation.groups)
         routers = [RouterMachine(world, number, file) for number in range(1, len(self._routers) + 1)]
         nemesis = Nemesis(world, self._nodes, routers, [])
-        if how.loses_disk and len(self._nodes) > 1:
+        if how.loses_disk and replicas > 1:
             nemesis.replace_disks(self._nodes[:1])
         for machine in (*self._nodes, *routers):
             machine.starts = STARTS_BEFORE
