@@ -279,6 +279,7 @@ class Simulation(_BaseSimulation):
             while self._threads_are_busy():
                 self._check(deadline_ms)
                 await asyncio.sleep(YIELD_S)
+            world.schedule_due_work()
             if is_idle(loop):
                 return
             self._check(deadline_ms)

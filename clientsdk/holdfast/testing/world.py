@@ -71,6 +71,11 @@ class World:
             self._depth -= 1
             self.mutex.release()
 
+    def schedule_due_work(self) -> None:
+        """Schedule the timers that clients have set for the present time, so that the clock does not jump past them."""
+        with self:
+            pass  # Leaving the block schedules them.
+
     def _drain(self) -> None:
         before = -1
         while before != self.deliveries:

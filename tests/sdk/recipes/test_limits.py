@@ -8,10 +8,11 @@ import pytest
 
 import holdfast
 import holdfast.admin
+import holdfast.sync
 from holdfast import Client, QuotaExceeded, Throttled
 from holdfast.protocol.frames import Kind, encode
 from holdfast.protocol.messages import Msg, refusal_of
-from holdfast.testing import Simulation, local_cluster
+from holdfast.testing import Simulation, SyncSimulation, local_cluster
 
 from .wire import Wire, in_use
 
@@ -43,6 +44,16 @@ async def test_throttled_lock_set_keeps_its_locks_and_acquires_the_rest_later(
     assert (wire.count(Kind.ACQUIRE), wire.count(Kind.RELEASE)) == (len(names), 0)
 
 
+@pytest.fixture
+def client_of_an_earlier_test() -> holdfast.sync.Client:
+    """Return a client that joins the next simulation. The clock must not jump to its timer while others have work."""
+    with SyncSimulation():
+        earlier = holdfast.sync.connect()
+        earlier.lock("earlier").acquire()
+    return earlier
+
+
+@pytest.mark.usefixtures("client_of_an_earlier_test")
 async def test_lock_set_counts_a_retry_delay_from_the_rejection_and_not_from_the_end_of_the_other_tries(
     sim: Simulation, client: Client, wire: Wire
 ) -> None:
