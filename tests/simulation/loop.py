@@ -241,7 +241,7 @@ class SimLoop(asyncio.AbstractEventLoop):
     ) -> object:
         return self._process.world.network.listen(self._process, protocol_factory, host, port)
 
-    async def getaddrinfo(self, host: str, port: int, **_: int) -> list[tuple[tuple[str, int]]]:  # type: ignore[override]
+    async def getaddrinfo(self, host: str, port: int, **_: int) -> list[tuple[tuple[str, int]]]:  # type: ignore[override]  # returns only the part that callers read
         return [((each, port),) for each in self._process.world.network.resolve(host, port)]
 
     def add_signal_handler(self, sig: int, callback: Callable[..., object], *args: object) -> None:
