@@ -164,7 +164,7 @@ class SessionOperations:
                 _check_incarnation(key, views)
         empty: set[int] = set()
         if survey is not None and len(survey.silent) == 1 and not survey.missing:
-            empty = {number for number in survey.silent if not survey.note(number).holds}
+            empty = {number for number in survey.silent if not survey.may_hold(number, None)}
         done = await parts.everywhere(
             lambda group: ask(core, Kind.END, options=_ending(parts.reference(group.number)), group=group),
             insist=not empty,

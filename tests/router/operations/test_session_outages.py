@@ -326,6 +326,15 @@ async def test_ending_a_session_with_a_lock_in_the_group_that_is_down_frees_the_
     assert [(await cluster.call("check", Check(lock_id=grant.lock_id))).held for grant in grants] == [False, True]
 
 
+async def test_end_is_uncertain_if_the_home_part_may_have_a_lock_without_a_note(cluster):
+    session = await cluster.session()
+    cluster.down = {2}
+    await session.acquire(1)
+    cluster.down = {1}
+    with pytest.raises(OutcomeUnknown):
+        await session.end()
+
+
 async def test_session_that_an_administrator_ended_gets_no_new_part(cluster):
     cluster.down = {2}
     session = await cluster.session()
