@@ -1,0 +1,1 @@
+"""The part of the Redis protocol (RESP) that lock libraries use."""

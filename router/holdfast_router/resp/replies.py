@@ -1,0 +1,52 @@
+"""The replies to Redis commands, before they are encoded for a connection or converted for a script.
+
+``None`` is nil, an ``int`` is an integer, ``bytes`` are a bulk string, a ``list`` is an array and a ``dict`` is a map.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Final, TypeAlias
+
+
+@dataclass(frozen=True, slots=True)
+class Status:
+    """A simple string, such as ``+OK``."""
+
+    text: bytes
+
+
+@dataclass(frozen=True, slots=True)
+class Double:
+    """A formatted floating-point number. RESP2 and scripts get it as a bulk string."""
+
+    text: bytes
+
+
+class NilArray:
+    """The nil of an aborted ``EXEC`` and of a ``BLPOP`` that timed out, which RESP2 encodes as an array."""
+
+
+class Error(Exception):
+    """An error reply whose text starts with its code, such as ``ERR``.
+
+    A command that raises it has changed nothing. As in Redis, ``redis.pcall`` catches it, a transaction continues after
+    it, and earlier writes are kept.
+    """
+
+    def __init__(self, text: str | bytes) -> None:
+        super().__init__(text)
+        self.text = text if isinstance(text, bytes) else text.encode(errors="replace")
+
+
+class Refused(Exception):
+    """A command or script that Redis would run, but Holdfast does not. The text starts with a code, such as ``ERR``.
+
+    Nothing in a script or transaction can catch it, and all of their writes are discarded.
+    """
+
+
+Reply: TypeAlias = "int | bytes | Status | Double | NilArray | Error | list[Reply] | dict[bytes, Reply] | None"
+
+OK: Final = Status(b"OK")
+NIL_ARRAY: Final = NilArray()
