@@ -1,0 +1,116 @@
+"""The state of one Redis key, as a command, a script or a transaction sees and changes it."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from msgspec import Struct
+
+from holdfast.errors import InvalidArgument, Rejected
+
+NONE: Final = 0
+STRING: Final = 1
+SORTED_SET: Final = 2
+
+
+class Locked(Rejected):
+    """The name is foreign, so a Redis client may not change it."""
+
+
+class KeyState(Struct, frozen=True):
+    """The real or guessed state of a name. The default is a free name."""
+
+    type: int = NONE
+    value: bytes = b""
+    ttl_ms: int | None = None
+    """The remaining time, or None if the key never expires."""
+    deadline: int = 0
+    """The end of the lease on the group's clock. It is only compared."""
+    token: int = 0
+    is_foreign: bool = False
+    """Whether the name is taken, but not by a key that is in force. It then looks like a string with a random value."""
+    is_revoked: bool = False
+    """Whether the name is foreign because its key is revoked. Such a key can still be deleted."""
+
+    @property
+    def version(self) -> tuple[int, bytes, int]:
+        """The fields that ``WATCH`` compares."""
+        return self.token, self.value, self.deadline
+
+
+class Key:
+    """A working copy of a key for one run of a function.
+
+    It records which parts of the ``initial`` state the function has looked at, so that the write can be conditional on
+    them. Every write is conditional on whether the key exists.
+    """
+
+    def __init__(self, initial: KeyState, name: str | None = None) -> None:
+        self.initial = initial
+        self.name = name
+        """The lock name. If it is None, the function sets it when it first touches a key."""
+        self.steps = 0
+        """The number of Lua steps that the run has taken. The function adds to it, even if it fails."""
+        self.current_type, self.current_value, self.current_ttl_ms = initial.type, initial.value, initial.ttl_ms
+        """The state so far. Only the caller of the function reads these fields, because that is not recorded."""
+        self.saw_value = self.saw_ttl = self.wrote_value = self.wrote_ttl = self.was_deleted = False
+
+    @property
+    def exists(self) -> bool:
+        return self.current_type != NONE
+
+    @property
+    def type(self) -> int:
+        self.saw_value |= not self.wrote_value
+        return self.current_type
+
+    @property
+    def value(self) -> bytes:
+        self.saw_value |= not self.wrote_value
+        return self.current_value
+
+    @property
+    def ttl_ms(self) -> int | None:
+        """The remaining time, or None if the key has no TTL or does not exist."""
+        self.saw_ttl |= not self.wrote_ttl
+        return self.current_ttl_ms
+
+    @property
+    def token(self) -> int:
+        """The fencing token, or 0 for a name that is free or foreign."""
+        if self.wrote_value and self.exists:
+            raise InvalidArgument("a key gets its token when the write is committed: send HOLDFAST.TOKEN afterwards")
+        self.saw_value = self.saw_ttl = True
+        return self.initial.token if self.exists and not self.initial.is_foreign else 0
+
+    @property
+    def has_write(self) -> bool:
+        """Whether the run has something to commit."""
+        return (self.wrote_value or self.wrote_ttl) and (self.exists or self.initial.type != NONE)
+
+    def is_unchanged_since(self, earlier: KeyState) -> bool:
+        """Return whether the key was in the same state at the start of this run as at an earlier read."""
+        self.saw_value = self.saw_ttl = True
+        return self.initial.version == earlier.version
+
+    def store(self, key_type: int, value: bytes) -> None:
+        """Set the type and value, and keep the TTL. A new key has no TTL."""
+        self._check_writable()
+        self.current_type, self.current_value, self.wrote_value = key_type, value, True
+
+    def expire(self, ttl_ms: int | None) -> None:
+        """Set the TTL of an existing key to at least 1 ms, or remove it."""
+        self._check_writable()
+        self.current_ttl_ms, self.wrote_ttl = ttl_ms, True
+
+    def delete(self) -> None:
+        if not self.initial.is_revoked:
+            self._check_writable()
+        self.current_type, self.current_value, self.current_ttl_ms = NONE, b"", None
+        self.wrote_value = self.wrote_ttl = self.was_deleted = True
+
+    def _check_writable(self) -> None:
+        if self.initial.is_revoked:
+            raise Locked(f"key {self.name!r} has been revoked: it can only be deleted, or left to expire")
+        if self.initial.is_foreign:
+            raise Locked(f"lock {self.name!r} is in use through another interface: wait until it is free")
