@@ -15,9 +15,9 @@ _NOTE = QuotaShares._note
 _MOVE = quota_shares._move
 
 
-def _promises_only_the_target(shares: list[Share], resource: int, total: int, anew: bool, floors: bool) -> None:
+def _promises_only_the_target(shares: list[Share], resource: int, total: int, *rules: bool) -> None:
     """Count a group's reduced share immediately, although the group may not have received the change."""
-    _MOVE(shares, resource, total, anew, floors)
+    _MOVE(shares, resource, total, *rules)
     for share in shares:
         share.reserved[resource] = share.target[resource]
 
@@ -33,11 +33,21 @@ def _believes_an_older_report(self: QuotaShares, share: Share, group: int, use: 
         share.reserved = [max(pair) for pair in zip(share.target, share.used, strict=True)]
 
 
-def _gives_more_than_is_free(shares: list[Share], resource: int, total: int, anew: bool, floors: bool) -> None:
-    _MOVE(shares, resource, total + 1, anew, floors)
+def _gives_more_than_is_free(shares: list[Share], resource: int, total: int, *rules: bool) -> None:
+    _MOVE(shares, resource, total + 1, *rules)
+
+
+def _lowers_without_news(shares: list[Share], resource: int, total: int, anew: bool, floors: bool, _: bool) -> None:
+    _MOVE(shares, resource, total, anew, floors, False)
 
 
 MUTANTS = (
+    Mutant(
+        "quota_shares: groups take spare quota from each other for ever",
+        Promise.COUNTED,
+        patch(quota_shares, "_move", _lowers_without_news),
+        (_SHARES,),
+    ),
     Mutant(
         "quota_shares: a lowered share is free before its group has said so",
         Promise.COUNTED,

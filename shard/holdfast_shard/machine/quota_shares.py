@@ -138,9 +138,11 @@ class QuotaShares:
                 self._note_gone(report.group, use)
             elif use.version <= share.version:
                 confirms = share.reported < use.version == share.version
+                is_hardened = level >= HARDENED
+                is_steady = is_hardened and _is_same_usage(share, use)
                 self._note(share, report.group, use)
                 anew = confirms and (report.group in self.drained or self._is_starving(use.tenant, self.filling))
-                self._rebalance(use.tenant, new_totals=anew, floors=level >= HARDENED)
+                self._rebalance(use.tenant, new_totals=anew, floors=is_hardened, is_steady=is_steady)
 
     def _note_gone(self, group: int, use: Usage) -> None:
         """Track whether a group knows that a tenant is deleted.
@@ -193,8 +195,7 @@ class QuotaShares:
             return self._is_gone(group, use.tenant) and (use.version == GONE) == (use.tenant in self._leaving[group])
         if use.version > share.version:
             return False
-        same = tuple(share.used) == use.used and tuple(share.wanted) == use.wanted
-        return not same or share.reported < use.version == share.version
+        return not _is_same_usage(share, use) or share.reported < use.version == share.version
 
     # Groups that gain and lose slots.
 
@@ -260,18 +261,25 @@ class QuotaShares:
     # Rebalancing.
 
     def _rebalance(
-        self, tenant: int, *, new_limits: bool = False, new_totals: bool = False, floors: bool = False
+        self,
+        tenant: int,
+        *,
+        new_limits: bool = False,
+        new_totals: bool = False,
+        floors: bool = False,
+        is_steady: bool = False,
     ) -> None:
         """Move a tenant's shares to the groups that need them.
 
         ``new_limits`` means that a per-request limit has changed, so every group needs a new version. ``new_totals``
         means that a total or the groups that share it have changed. ``floors`` applies :func:`_with_floors`.
+        ``is_steady`` means that no usage has changed.
         """
         shares, totals = self._shares[tenant], _totals(self._quotas[tenant])
         before = {group: list(share.target) for group, share in shares.items()}
         for resource, total in enumerate(totals):
             kept = sum(shares[group].reserved[resource] for group in self.drained if resource != _SESSIONS)
-            _move(self._users(shares, resource), resource, total - kept, new_totals, floors)
+            _move(self._users(shares, resource), resource, total - kept, new_totals, floors, is_steady)
         for group, share in shares.items():
             if new_limits or share.target != before[group]:
                 share.version += 1
@@ -318,7 +326,11 @@ class QuotaShares:
         return made
 
 
-def _move(shares: list[Share], resource: int, total: int, new_totals: bool, floors: bool) -> None:
+def _is_same_usage(share: Share, use: Usage) -> bool:
+    return tuple(share.used) == use.used and tuple(share.wanted) == use.wanted
+
+
+def _move(shares: list[Share], resource: int, total: int, new_totals: bool, floors: bool, is_steady: bool) -> None:
     """Set each group's new target for one resource. A group's reservation can grow only by taking quota that no group
     has reserved."""
     free = total - sum(share.reserved[resource] for share in shares)
@@ -342,12 +354,15 @@ def _move(shares: list[Share], resource: int, total: int, new_totals: bool, floo
         for share, wish, needs in zip(shares, ideal, raised, strict=True)
         if needs
     )
+    # A group may be short only because its share was lowered. If that alone could lower another share, two groups
+    # would take the spare quota from each other for ever.
+    may_lower = new_totals or not is_steady or any(share.wanted[resource] for share in shares)
     for share, wish, needs in zip(shares, ideal, raised, strict=True):
         target, reserved = share.target[resource], share.reserved[resource]
         if share.reported < share.version and not new_totals:
             # Wait for the group to confirm its last change. Otherwise its reports might never match the latest version.
             continue
-        if wish < target and lacking > free:
+        if wish < target and lacking > free and may_lower:
             share.target[resource] = wish
         elif wish > target and needs:
             more = max(min(wish - reserved, free), 0)

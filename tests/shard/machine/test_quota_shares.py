@@ -345,3 +345,18 @@ def test_group_slightly_above_its_even_share_takes_little_from_the_others() -> N
 
 def test_growing_group_takes_from_a_large_total_before_it_rejects_a_request() -> None:
     assert targets_after(100_000, 20_000, 0, HARDENED) == [25_000, 10_000, 10_000, 10_000]
+
+
+@pytest.mark.parametrize(("total", "groups"), [(8, 2), (8, 3), (20, 4)])
+def test_shares_come_to_rest_while_usage_does_not_change(total: int, groups: int) -> None:
+    for seed in range(4):
+        world = World(Random(seed), total, tuple(range(1, groups + 1)), lossy=0.0)
+        for number in world.rng.sample(world.numbers, groups):
+            for _ in range(world.rng.randint(0, total - world.used)):
+                if not world.take(number):
+                    world.settle()
+                    world.groups[number].refused = 0
+        world.settle()
+        before = world.meta.export()
+        world.settle()
+        assert world.meta.export() == before, f"seed {seed}"
