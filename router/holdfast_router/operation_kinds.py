@@ -38,6 +38,8 @@ _KINDS: Final = {
     Kind.PROCLAIM: _Treatment(),
     Kind.FINISH: _Treatment(),
     Kind.SEAL: _Treatment(),
+    Kind.CREATE: _Treatment(needs_meta=True),
+    Kind.UPDATE: _Treatment(),
     Kind.GET: _Treatment(),
     Kind.CHECK: _Treatment(),
     Kind.LIST: _Treatment(names_prefix=True, looks_at_many=True),

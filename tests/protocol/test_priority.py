@@ -12,7 +12,7 @@ ANOTHERS = Options(session=bytes(16))
 @pytest.mark.parametrize("kind", list(Kind))
 def test_only_operations_that_holders_need_have_priority(kind: Kind) -> None:
     named = {Kind.RELEASE, Kind.RENEW, Kind.KEEPALIVE, Kind.CANCEL, Kind.END, Kind.HOLDS, Kind.TICKETS, Kind.SETTLE}
-    named |= {Kind.WITHDRAW, Kind.FINISH}
+    named |= {Kind.WITHDRAW, Kind.FINISH, Kind.UPDATE}
     assert is_priority(kind, None) == all_priority(bytes([kind]), {}) == (kind in named)
     assert not all_priority(bytes([*PRIORITY, Kind.ACQUIRE]), {})
 

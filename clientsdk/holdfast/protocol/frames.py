@@ -62,6 +62,10 @@ class Kind(enum.IntEnum):
     """Give a new node its number (meta group only, level 5 and up)."""
     MOVE = 26
     """Apply a step of a move of slots between lock groups (servers only, level 5 and up)."""
+    CREATE = 27
+    """Grant a free name as the key of a Redis client (level 5 and up; see ``holdfast.protocol.redis_keys``)."""
+    UPDATE = 28
+    """Change or delete the key of a Redis client, if it is in the expected state (level 5 and up)."""
     GET = 32
     CHECK = 33
     LIST = 34
@@ -365,6 +369,10 @@ class HolderView(Struct, array_like=True, gc=False):
     tree: bool = False
     process: str = ""
     """The packed :class:`holdfast.protocol.process_info.ProcessInfo`, or empty if unknown or withheld."""
+    key_type: int = 0
+    """The :class:`holdfast.protocol.redis_keys.KeyType` if the hold is the key of a Redis client, otherwise 0."""
+    deadline: int = 0
+    """The end of a key on the group clock, or ``FOREVER``, in which case ``remaining_ms`` is ``KEY_TTL_MS_MAX``."""
 
 
 class WaiterView(Struct, array_like=True, gc=False):
@@ -592,7 +600,7 @@ decode_events = decoder(list[Event])
 PRIORITY: Final = bytes(
     [
         Kind.RELEASE, Kind.SETTLE, Kind.RENEW, Kind.KEEPALIVE, Kind.CANCEL, Kind.END, Kind.WITHDRAW, Kind.FINISH,
-        Kind.HOLDS, Kind.TICKETS,
+        Kind.UPDATE, Kind.HOLDS, Kind.TICKETS,
     ]
 )  # fmt: skip
 """The kinds of priority operations. An END that names a session id targets another client's session, so it has priority

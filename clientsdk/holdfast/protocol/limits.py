@@ -50,6 +50,10 @@ After that, the service assumes that it cannot know who is using the lock.
 
 MARK_TTL_MS_MAX: Final = 400 * 24 * 3600 * 1000
 """The longest TTL of a mark that expires. It allows for a window of one year."""
+KEY_TTL_MS_MAX: Final = 400 * 24 * 3600 * 1000
+"""The longest TTL of a Redis client's key that expires."""
+KEY_VALUE_SHOWN_MAX: Final = 200
+"""The longest value of a Redis client's key that the response to a failed write includes."""
 CLAIM_NAMES_MAX: Final = 256
 CLAIM_BYTES_MAX: Final = 16_384
 """The largest total size of the lock names in one claim, including the newlines between them."""
