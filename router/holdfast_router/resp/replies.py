@@ -8,6 +8,8 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Final, TypeAlias
 
+from holdfast.protocol.errors import Rejected
+
 
 @dataclass(frozen=True, slots=True)
 class Status:
@@ -39,7 +41,7 @@ class Error(Exception):
         self.text = text if isinstance(text, bytes) else text.encode(errors="replace")
 
 
-class Refused(Exception):
+class Refused(Rejected):
     """A command or script that Redis would run, but Holdfast does not. The text starts with a code, such as ``ERR``.
 
     Nothing in a script or transaction can catch it, and all of their writes are discarded.
@@ -50,3 +52,4 @@ Reply: TypeAlias = "int | bytes | Status | Double | NilArray | Error | list[Repl
 
 OK: Final = Status(b"OK")
 NIL_ARRAY: Final = NilArray()
+WRONG_TYPE: Final = "WRONGTYPE Operation against a key holding the wrong kind of value"

@@ -1,0 +1,265 @@
+"""The Redis commands on one key, as pure functions that connections, transactions and scripts share.
+
+Everything that a command reads from its key becomes a condition of the write, so each reads as little as it can.
+"""
+
+from __future__ import annotations
+
+import math
+import time
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from functools import partial
+from typing import Final
+
+from ..operations.key_state import SORTED_SET, STRING, Key
+from . import sorted_sets
+from .arguments import INTEGER_MAX, INTEGER_MIN, SYNTAX, integer, unknown_command, wrong_arity
+from .names import database_number, lock_name, signalled_key
+from .replies import OK, WRONG_TYPE, Error, Refused, Reply, Status
+
+
+@dataclass(frozen=True, slots=True)
+class Command:
+    """A row of the command table."""
+
+    run: Callable[..., Reply]
+    """The implementation, which takes the context and the arguments. It gets the keys only if ``keys`` is set."""
+    arity: int
+    """The number of arguments, including the command's name. A negative number is a minimum."""
+    writes: bool = False
+    keys: slice | None = None
+    """The positions of the keys, unless the first argument is the only key."""
+
+    def keys_of(self, argv: Sequence[bytes]) -> Sequence[bytes]:
+        """Return the keys in a call of this command."""
+        return argv[self.keys or slice(1, 2)]
+
+
+class Context:
+    """One run of a command, a transaction or a script on one state of its key."""
+
+    def __init__(self, key: Key, database: int, protocol: int = 2, wall_clock: Callable[[], float] = time.time) -> None:
+        self.key, self.database, self.protocol, self.wall_clock = key, database, protocol, wall_clock
+        self._caller: Context | None = None
+        self._now_ms: int | None = None
+
+    def for_script(self) -> Context:
+        """Return the context for a script, which gets RESP2 replies and whose ``SELECT`` ends with it."""
+        context = Context(self.key, self.database, 2, self.wall_clock)
+        context._caller = self
+        return context
+
+    def call(self, argv: Sequence[bytes]) -> Reply:
+        """Run one command. Raise :class:`Error` if Redis would, and :class:`Refused` if only Holdfast does."""
+        command = check(argv, in_script=self._caller is not None)
+        keys = command.keys_of(argv)
+        if command.writes and any(map(signalled_key, keys)):
+            return self._ignore_signals(argv[0].lower(), keys)
+        for key in keys:
+            self.use(lock_name(self.database, key))
+        return command.run(self, *argv[2 if command.keys is None else 1 :])
+
+    def use(self, name: str) -> None:
+        """Make ``name`` the lock name of this run, and refuse a second one."""
+        if self.key.name not in (None, name):
+            raise Refused(
+                f"CROSSSLOT a script or transaction must use only one key, got {self.key.name!r} and {name!r}: "
+                "to hold several locks together, use lock_all in Holdfast's SDK"
+            )
+        self.key.name = name
+
+    def now_ms(self) -> int:
+        """Return the Unix time of this run: the clock of the sorted set if it has a TTL, and else the wall clock."""
+        if self._caller is not None:
+            return self._caller.now_ms()
+        if self._now_ms is None:
+            self._now_ms = int(self.wall_clock() * 1000)
+            if self.key.type == SORTED_SET:
+                expires_ms, ttl_ms = sorted_sets.load(self.key)[0], self.key.ttl_ms
+                if expires_ms is not None and ttl_ms is not None:
+                    self._now_ms = expires_ms - ttl_ms
+        return self._now_ms
+
+    def _ignore_signals(self, name: bytes, keys: Sequence[bytes]) -> Reply:
+        """Skip python-redis-lock's writes to its signal list. ``BLPOP`` watches the lock itself instead."""
+        if name in (b"del", b"unlink"):
+            others = [key for key in keys if not signalled_key(key)]
+            return self.call([name, *others]) if others else 0
+        if name in (b"expire", b"pexpire"):
+            return 0
+        # Acknowledging and ignoring a SET would give the same lock to every caller.
+        raise Refused(f"ERR keys that start with 'lock-signal:' are reserved and do not support '{name.decode()}'")
+
+
+def check(argv: Sequence[bytes], *, in_script: bool = False) -> Command:
+    """Look up a command and check its number of arguments."""
+    name = argv[0].lower()
+    command = COMMANDS.get(name)
+    if command is None:
+        if name != b"lpush" or len(argv) < 2 or not signalled_key(argv[1]):
+            raise Refused(unknown_command(argv))
+        command = _PUSH_SIGNAL
+    if len(argv) != command.arity and not 0 < -command.arity <= len(argv):
+        raise Error("ERR Wrong number of args calling Redis command from script") if in_script else wrong_arity(name)
+    return command
+
+
+def _get(context: Context) -> bytes | None:
+    if context.key.type == SORTED_SET:
+        raise Error(WRONG_TYPE)
+    return context.key.value if context.key.exists else None
+
+
+def _mget(context: Context, *keys: bytes) -> Reply:
+    return [context.key.value if context.key.type == STRING else None for _ in keys]
+
+
+def _set(context: Context, value: bytes, *options: bytes, name: str = "set") -> Reply:
+    given: dict[bytes, bytes] = {}
+    rest = list(reversed(options))
+    while rest:
+        option = rest.pop().lower()
+        if option in (b"nx", b"xx", b"get", b"keepttl"):
+            given[option] = b""
+        elif option in (b"ex", b"px") and rest:
+            given[option] = rest.pop()
+        elif option in (b"exat", b"pxat"):
+            raise Refused(f"ERR the option {option.decode().upper()} of SET is not supported: use EX or PX")
+        else:
+            raise Error(SYNTAX)
+    if given.keys() >= {b"nx", b"xx"} or len(given.keys() & {b"ex", b"px", b"keepttl"}) > 1:
+        raise Error(SYNTAX)
+    ttl_ms = None
+    if b"ex" in given or b"px" in given:
+        ttl_ms = integer(given[b"ex"]) * 1000 if b"ex" in given else integer(given[b"px"])
+        _check_expiry(context, name, ttl_ms, 1)
+    key = context.key
+    previous = _get(context) if b"get" in given else None
+    if (b"nx" if key.exists else b"xx") in given:
+        return previous
+    key.store(STRING, value)
+    if b"keepttl" not in given:
+        key.expire(ttl_ms)
+    return previous if b"get" in given else OK
+
+
+def _check_expiry(context: Context, name: str, ttl_ms: int, least: int) -> None:
+    if not least <= ttl_ms <= INTEGER_MAX - int(context.wall_clock() * 1000):
+        raise Error(f"ERR invalid expire time in '{name}' command")
+
+
+def _delete(context: Context, *_keys: bytes) -> int:
+    if not context.key.exists:
+        return 0
+    context.key.delete()
+    return 1
+
+
+def _type(context: Context) -> Status:
+    return Status({STRING: b"string", SORTED_SET: b"zset"}.get(context.key.type, b"none"))
+
+
+def _ttl(unit_ms: int, context: Context) -> int:
+    if not context.key.exists:
+        return -2
+    ttl_ms = context.key.ttl_ms
+    return -1 if ttl_ms is None else (ttl_ms + unit_ms // 2) // unit_ms
+
+
+def _expire(name: str, context: Context, amount: bytes, *options: bytes) -> int:
+    for option in options:
+        if option.lower() not in (b"nx", b"xx", b"gt", b"lt"):
+            raise Error(b"ERR Unsupported option " + option)
+    flags = {option.lower() for option in options}
+    if b"nx" in flags and len(flags) > 1:
+        raise Error("ERR NX and XX, GT or LT options at the same time are not compatible")
+    if flags >= {b"gt", b"lt"}:
+        raise Error("ERR GT and LT options at the same time are not compatible")
+    key = context.key
+    ttl_ms = integer(amount) * (1000 if name == "expire" else 1)
+    if name != "pexpireat":
+        _check_expiry(context, name, ttl_ms, INTEGER_MIN)
+    if not key.exists:
+        return 0
+    if name == "pexpireat":
+        if key.type != SORTED_SET:
+            # A string has no clock of its own, and a router whose clock is ahead would end the lock early.
+            raise Refused("ERR PEXPIREAT is supported only for sorted sets: use PEXPIRE")
+        ttl_ms -= context.now_ms()
+    if flags:
+        old_ms = math.inf if key.ttl_ms is None else key.ttl_ms
+        is_met = {b"nx": old_ms == math.inf, b"xx": old_ms != math.inf, b"gt": ttl_ms > old_ms, b"lt": ttl_ms < old_ms}
+        if not all(is_met[flag] for flag in flags):
+            return 0
+    if ttl_ms <= 0:
+        return _delete(context)
+    _set_ttl(context, ttl_ms)
+    return 1
+
+
+def _persist(context: Context) -> int:
+    if not context.key.exists or context.key.ttl_ms is None:
+        return 0
+    _set_ttl(context, None)
+    return 1
+
+
+def _set_ttl(context: Context, ttl_ms: int | None) -> None:
+    """Change the TTL of a key. A sorted set's expiry time moves with it, so that its clock does not jump."""
+    key = context.key
+    if key.type == SORTED_SET:
+        now_ms = context.now_ms()
+        sorted_sets.store(key, None if ttl_ms is None else min(now_ms + ttl_ms, INTEGER_MAX), sorted_sets.load(key)[1])
+    key.expire(ttl_ms)
+
+
+def _token(context: Context, value: bytes) -> int | None:
+    key = context.key
+    return (key.token or None) if key.type == STRING and key.value == value else None
+
+
+def _time(context: Context) -> Reply:
+    seconds, milliseconds = divmod(context.now_ms(), 1000)
+    return [b"%d" % seconds, b"%d" % (milliseconds * 1000)]
+
+
+def _select(context: Context, number: bytes) -> Status:
+    context.database = database_number(number)
+    return OK
+
+
+_ALL: Final = slice(1, None)
+_NONE: Final = slice(0, 0)
+_PUSH_SIGNAL: Final = Command(lambda _context, _key, *items: len(items), -3, keys=_NONE)
+
+COMMANDS: Final[dict[bytes, Command]] = {
+    b"get": Command(_get, 2),
+    b"mget": Command(_mget, -2, keys=_ALL),
+    b"set": Command(_set, -3, writes=True),
+    b"setnx": Command(lambda context, value: int(_set(context, value, b"nx") is OK), 3, writes=True),
+    b"setex": Command(lambda context, ttl, value: _set(context, value, b"ex", ttl, name="setex"), 4, writes=True),
+    b"psetex": Command(lambda context, ttl, value: _set(context, value, b"px", ttl, name="psetex"), 4, writes=True),
+    b"getset": Command(lambda context, value: _set(context, value, b"get"), 3, writes=True),
+    b"del": Command(_delete, -2, writes=True, keys=_ALL),
+    b"unlink": Command(_delete, -2, writes=True, keys=_ALL),
+    b"exists": Command(lambda context, *keys: len(keys) if context.key.exists else 0, -2, keys=_ALL),
+    b"type": Command(_type, 2),
+    b"ttl": Command(partial(_ttl, 1000), 2),
+    b"pttl": Command(partial(_ttl, 1), 2),
+    b"expire": Command(partial(_expire, "expire"), -3, writes=True),
+    b"pexpire": Command(partial(_expire, "pexpire"), -3, writes=True),
+    b"pexpireat": Command(partial(_expire, "pexpireat"), -3, writes=True),
+    b"persist": Command(_persist, 2, writes=True),
+    b"zadd": Command(sorted_sets.zadd, -4, writes=True),
+    b"zrem": Command(sorted_sets.zrem, -3, writes=True),
+    b"zremrangebyscore": Command(sorted_sets.zremrangebyscore, 4, writes=True),
+    b"zscore": Command(sorted_sets.zscore, 3),
+    b"zcard": Command(sorted_sets.zcard, 2),
+    b"zcount": Command(sorted_sets.zcount, 4),
+    b"zrange": Command(sorted_sets.zrange, -4),
+    b"zrevrange": Command(partial(sorted_sets.zrange, is_zrevrange=True), -4),
+    b"holdfast.token": Command(_token, 3),
+    b"time": Command(_time, 1, keys=_NONE),
+    b"select": Command(_select, 2, keys=_NONE),
+}

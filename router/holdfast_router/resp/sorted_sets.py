@@ -1,0 +1,165 @@
+"""The commands on sorted sets, which Symfony uses for every lock.
+
+A set is stored in its key's value as the MessagePack array ``[expiry time or nil, [[score, member], ...]]``. The expiry
+time less the key's remaining TTL is the set's clock. Scripts expire members by that clock, so the wall clocks of
+routers do not decide when a member has expired.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Final
+
+import msgspec
+
+from holdfast.protocol.limits import METADATA_BYTES_MAX
+
+from ..operations.key_state import SORTED_SET, Key
+from .arguments import SYNTAX, double, integer, strtod
+from .replies import WRONG_TYPE, Double, Error, Refused, Reply
+
+if TYPE_CHECKING:
+    from .commands import Context
+
+Rows = list[tuple[float, bytes]]
+"""The scores and members of a set, in ascending order."""
+
+_DECODER: Final = msgspec.msgpack.Decoder(tuple[int | None, Rows])
+
+
+def load(key: Key) -> tuple[int | None, Rows]:
+    """Return the expiry time of a set in Unix milliseconds, and its rows. A missing key is an empty set."""
+    if not key.exists:
+        return None, []
+    if key.type != SORTED_SET:
+        raise Error(WRONG_TYPE)
+    try:
+        return _DECODER.decode(key.value)
+    except msgspec.DecodeError:
+        raise Refused(f"ERR key {key.name!r} does not contain a valid sorted set: delete it") from None
+
+
+def store(key: Key, expires_ms: int | None, rows: Rows) -> None:
+    """Write a set, or delete it if it is empty."""
+    if not rows:
+        key.delete()
+        return
+    # The size is checked with room for an expiry time, so that a full set can still be given a TTL.
+    size = len(msgspec.msgpack.encode((1 << 62, rows)))
+    if size > METADATA_BYTES_MAX:
+        raise Refused(f"ERR a sorted set must take at most {METADATA_BYTES_MAX} bytes, got {size}")
+    key.store(SORTED_SET, msgspec.msgpack.encode((expires_ms, rows)))
+
+
+def zadd(context: Context, *arguments: bytes) -> Reply:
+    flags = set()
+    first = 0
+    while first < len(arguments) and (flag := arguments[first].lower()) in (b"nx", b"xx", b"gt", b"lt", b"ch", b"incr"):
+        flags.add(flag)
+        first += 1
+    pairs = arguments[first:]
+    if not pairs or len(pairs) % 2:
+        raise Error(SYNTAX)
+    if {b"nx", b"xx"} <= flags:
+        raise Error("ERR XX and NX options at the same time are not compatible")
+    if len(flags & {b"nx", b"gt", b"lt"}) > 1:
+        raise Error("ERR GT, LT, and/or NX options at the same time are not compatible")
+    if b"incr" in flags and len(pairs) > 2:
+        raise Error("ERR INCR option supports a single increment-element pair")
+    given = [(double(score), member) for score, member in zip(pairs[::2], pairs[1::2], strict=True)]
+    expires_ms, rows = load(context.key)
+    scores = {member: score for score, member in rows}
+    changed = 0
+    accepted: Double | None = None
+    for number, member in given:
+        old = scores.get(member)
+        if (b"xx" if old is None else b"nx") in flags:
+            continue
+        score = old + number if old is not None and b"incr" in flags else number
+        if math.isnan(score):
+            raise Error("ERR resulting score is not a number (NaN)")
+        if old is not None and ((b"gt" in flags and score <= old) or (b"lt" in flags and score >= old)):
+            continue
+        changed += score != old
+        scores[member], accepted = score + 0.0, _format(score)  # Redis stores -0 as 0.
+    if changed:
+        store(context.key, expires_ms, sorted((score, member) for member, score in scores.items()))
+    if b"incr" in flags:
+        return accepted
+    return changed if b"ch" in flags else len(scores) - len(rows)
+
+
+def zrem(context: Context, *members: bytes) -> int:
+    unwanted = set(members)
+    return _remove(context.key, lambda _score, member: member in unwanted)
+
+
+def zremrangebyscore(context: Context, low: bytes, high: bytes) -> int:
+    is_within = _score_range(low, high)
+    return _remove(context.key, lambda score, _member: is_within(score))
+
+
+def zscore(context: Context, wanted: bytes) -> Reply:
+    return next((_format(score) for score, member in load(context.key)[1] if member == wanted), None)
+
+
+def zcard(context: Context) -> int:
+    return len(load(context.key)[1])
+
+
+def zcount(context: Context, low: bytes, high: bytes) -> int:
+    is_within = _score_range(low, high)
+    return sum(is_within(score) for score, _ in load(context.key)[1])
+
+
+def zrange(context: Context, start: bytes, stop: bytes, *options: bytes, is_zrevrange: bool = False) -> Reply:
+    flags = set()
+    offset, count = 0, -1
+    rest = list(reversed(options))
+    while rest:
+        option = rest.pop().lower()
+        if option == b"limit" and len(rest) >= 2:
+            offset, count = integer(rest.pop()), integer(rest.pop())
+        elif option == b"withscores" or (option in (b"rev", b"byscore") and option not in flags and not is_zrevrange):
+            flags.add(option)
+        elif option == b"bylex" and not is_zrevrange:
+            raise Refused("ERR the option BYLEX of ZRANGE is not supported")
+        else:
+            raise Error(SYNTAX)
+    step = -1 if is_zrevrange or b"rev" in flags else 1
+    if b"byscore" in flags:
+        is_within = _score_range(*(start, stop)[::step])
+        rows = [row for row in load(context.key)[1][::step] if is_within(row[0])]
+        rows = [] if offset < 0 else rows[offset : None if count < 0 else offset + count]
+    elif count != -1:
+        raise Error("ERR syntax error, LIMIT is only supported in combination with either BYSCORE or BYLEX")
+    else:
+        ranks = slice(integer(start), integer(stop) + 1 or None)
+        rows = load(context.key)[1][::step][ranks]
+    if b"withscores" not in flags:
+        return [member for _, member in rows]
+    if context.protocol == 3:
+        return [[member, _format(score)] for score, member in rows]
+    return [item for score, member in rows for item in (member, _format(score))]
+
+
+def _remove(key: Key, is_unwanted: Callable[[float, bytes], bool]) -> int:
+    expires_ms, rows = load(key)
+    kept = [row for row in rows if not is_unwanted(*row)]
+    if len(kept) < len(rows):
+        store(key, expires_ms, kept)
+    return len(rows) - len(kept)
+
+
+def _score_range(low_text: bytes, high_text: bytes) -> Callable[[float], bool]:
+    """Parse the bounds of a range of scores. A bound that starts with ``(`` is excluded, and an empty one is 0."""
+    low, high = (strtod(text.removeprefix(b"(") or b"0") for text in (low_text, high_text))
+    if low is None or high is None or math.isnan(low) or math.isnan(high):
+        raise Error("ERR min or max is not a float")
+    excluded = [bound for bound, text in ((low, low_text), (high, high_text)) if text.startswith(b"(")]
+    return lambda score: low <= score <= high and score not in excluded
+
+
+def _format(score: float) -> Double:
+    return Double(b"%.17g" % score)
