@@ -7,7 +7,7 @@ from typing import Any
 from msgspec import Struct
 
 from holdfast.errors import ClientClosed, HoldfastError, OutcomeUnknown
-from holdfast.protocol.frames import FIRST_READ, REFUSABLE, Kind, Options, Status, is_priority
+from holdfast.protocol.frames import FIRST_READ, REFUSABLE, Kind, Options, Status
 from holdfast.protocol.levels import COORDINATING
 
 from .channel import WriteChannel
@@ -77,7 +77,7 @@ class Call:
         self._lease = REFUSABLE if kind == Kind.WITHDRAW and not token else lease
         self._trace = trace
         self._deadline_ms = core.clock() + core.timeout_ms
-        self._is_ordered = kind in ORDERED and not is_priority(kind, options, token=token)
+        self._is_ordered = kind in ORDERED and not (token and kind == Kind.WITHDRAW)
         if self._ordered_by is not None:
             self._issue_in_order(self._ordered_by)
         else:

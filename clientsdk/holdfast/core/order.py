@@ -1,8 +1,8 @@
 """Keeps a client's writes to one lock name in order.
 
 A rejected or lost batch is sent again, possibly after newer batches. That is harmless for operations that identify a
-grant by its token. But offers, withdrawals, proclaimed values and breaks overwrite each other. Such a write is
-therefore issued only when no earlier write can still be applied after it.
+grant by its token. But offers, withdrawals, proclaimed values, breaks and updates of Redis keys overwrite each other.
+Such a write is therefore issued only when no earlier write can still be applied after it.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from holdfast.protocol.frames import Kind
 
 _REPEATABLE: Final = bytes([Kind.MARK, Kind.WITHDRAW, Kind.UNMARK])
 """The operation kinds for which the order of two writes of the same kind does not matter."""
-ORDERED: Final = _REPEATABLE + bytes([Kind.PROCLAIM, Kind.FORCE])
+ORDERED: Final = _REPEATABLE + bytes([Kind.PROCLAIM, Kind.FORCE, Kind.UPDATE])
 _MIXED: Final = 0
 
 

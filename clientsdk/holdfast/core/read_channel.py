@@ -26,7 +26,7 @@ from .order import WriteOrder
 from .runtime import RETRY_MS_MAX, RetryPace, Runtime
 
 _KEEPALIVE: Final = int(Kind.KEEPALIVE)
-_PARKED: Final = bytes([Kind.ACQUIRE, Kind.FINISH, Kind.WITHDRAW])
+_PARKED: Final = bytes([Kind.ACQUIRE, Kind.CREATE, Kind.FINISH, Kind.WITHDRAW])
 """The kinds of operations that must wait until an abandoned write to the same lock name has finished.
 
 Otherwise that write could arrive later and undo them.

@@ -33,7 +33,7 @@ from .typed import cleaned
 AUDIT_ACTIONS: Final = (
     *("tenant.create", "tenant.set", "tenant.suspend", "tenant.resume", "tenant.delete"),
     *("key.create", "key.rotate", "key.revoke", "key.recover"),
-    *("lock.break", "lock.steal", "lock.unmark", "session.end"),
+    *("lock.break", "lock.steal", "lock.unmark", "lock.flush", "session.end"),
     *("cluster.upgrade", "cluster.set", "cluster.backup", "cluster.restore"),
     *("node.join", "node.remove", "node.token", "node.token.revoke"),
 )

@@ -158,7 +158,7 @@ class Auditor:
         self.admin_limiter.check(principal.tenant)
         try:
             async with asyncio.timeout(NOTE_S):
-                before = await self._state_before.lock(principal.tenant, name)
+                before = {} if action == "lock.flush" else await self._state_before.lock(principal.tenant, name)
                 note = Note(principal.tenant, action, name, {"reason": reason}, before=before)
                 return await self._metadata.note(principal, address, note)
         except (HoldfastError, TimeoutError) as error:

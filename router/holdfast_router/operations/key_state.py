@@ -7,10 +7,11 @@ from typing import Final
 from msgspec import Struct
 
 from holdfast.errors import InvalidArgument, Rejected
+from holdfast.protocol.redis_keys import KeyType
 
-NONE: Final = 0
-STRING: Final = 1
-SORTED_SET: Final = 2
+NONE: Final = int(KeyType.FREE)
+STRING: Final = int(KeyType.STRING)
+SORTED_SET: Final = int(KeyType.SORTED_SET)
 
 
 class Locked(Rejected):
@@ -29,8 +30,6 @@ class KeyState(Struct, frozen=True):
     token: int = 0
     is_foreign: bool = False
     """Whether the name is taken, but not by a key that is in force. It then looks like a string with a random value."""
-    is_revoked: bool = False
-    """Whether the name is foreign because its key is revoked. Such a key can still be deleted."""
 
     @property
     def version(self) -> tuple[int, bytes, int]:
@@ -53,7 +52,7 @@ class Key:
         """The number of Lua steps that the run has taken. The function adds to it, even if it fails."""
         self.current_type, self.current_value, self.current_ttl_ms = initial.type, initial.value, initial.ttl_ms
         """The state so far. Only the caller of the function reads these fields, because that is not recorded."""
-        self.saw_value = self.saw_ttl = self.wrote_value = self.wrote_ttl = self.was_deleted = False
+        self.saw_value = self.saw_ttl = self.wrote_value = self.wrote_ttl = False
 
     @property
     def exists(self) -> bool:
@@ -104,13 +103,12 @@ class Key:
         self.current_ttl_ms, self.wrote_ttl = ttl_ms, True
 
     def delete(self) -> None:
-        if not self.initial.is_revoked:
-            self._check_writable()
+        self._check_writable()
         self.current_type, self.current_value, self.current_ttl_ms = NONE, b"", None
-        self.wrote_value = self.wrote_ttl = self.was_deleted = True
+        self.wrote_value = self.wrote_ttl = True
 
     def _check_writable(self) -> None:
-        if self.initial.is_revoked:
-            raise Locked(f"key {self.name!r} has been revoked: it can only be deleted, or left to expire")
         if self.initial.is_foreign:
-            raise Locked(f"lock {self.name!r} is in use through another interface: wait until it is free")
+            raise Locked(
+                f"lock {self.name!r} is in use through another interface, or was revoked: wait until it is free"
+            )

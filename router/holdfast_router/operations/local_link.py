@@ -84,11 +84,18 @@ class LocalLink:
     """Drives a :class:`ClientCore` for one tenant. It has admin permissions, so callers must be authorized
     beforehand."""
 
-    def __init__(self, tenant: int, listener: ClientListener, table: SlotTable, roles: list[GroupRole]) -> None:
+    def __init__(
+        self,
+        tenant: int,
+        listener: ClientListener,
+        table: SlotTable,
+        roles: list[GroupRole],
+        timeout_ms: float = TIMEOUT_MS,
+    ) -> None:
         self._listener = listener
         self._loop = asyncio.get_running_loop()
         self._timer: asyncio.TimerHandle | None = None
-        self.core = ClientCore(self, boottime_ms, TIMEOUT_MS, SystemRandom())
+        self.core = ClientCore(self, boottime_ms, timeout_ms, SystemRandom())
         self.core.vouched = True  # Session handles are signed, so a caller can only use its own sessions.
         self._connection = LocalConnection(self.core)
         listener.admit(self._connection, Principal(tenant, "", KeyRole.ADMIN))
@@ -180,7 +187,9 @@ class Links:
         table: Callable[[], SlotTable | None],
         roles: Callable[[], list[GroupRole]],
         uses: Uses,
+        timeout_ms: float = TIMEOUT_MS,
     ) -> None:
+        self._timeout_ms = timeout_ms
         self._listener = listener
         self._table = table
         self._roles = roles
@@ -208,7 +217,7 @@ class Links:
         table = self._table()
         if table is None:
             raise Unavailable("this router has not reached the meta group yet: try another one")
-        link = self._links[tenant] = LocalLink(tenant, self._listener, table, self._roles())
+        link = self._links[tenant] = LocalLink(tenant, self._listener, table, self._roles(), self._timeout_ms)
         if tenant in self._dropped:
             link.core.adopt(self._dropped.pop(tenant)[1])
         else:

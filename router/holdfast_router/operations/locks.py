@@ -111,7 +111,7 @@ class LockOperations:
         new_hold = partial(_hold_for, caller, core, asked, ttl_ms, options)
         if session is None:
             parts, hold = None, new_hold()
-            until_ms = await _had(hold)
+            until_ms = await acquire_for_caller(hold)
         else:
             parts = Parts(core, session, self._leaders, self._formed_groups)
             hold, until_ms = await _had_in_session(parts, new_hold)
@@ -161,7 +161,7 @@ class LockOperations:
 
     async def _hold_resumably(self, core: ClientCore, caller: Caller, asked: HoldLock) -> Holding:
         hold = _hold_for(caller, core, asked, asked.ttl_ms, _options(asked, caller.request, b""))
-        until_ms = await _had(hold, ReliedOn())
+        until_ms = await acquire_for_caller(hold, ReliedOn())
         token = hold.token
         holding = ResumableHolding(self._held_names, core, caller, asked.name, token, asked.ttl_ms)
         secret = self._secrets.make(caller.tenant, asked.name, token)
@@ -304,20 +304,20 @@ async def acquired(hold: Hold, listener: Listener | None) -> None:
         raise
 
 
-async def _had(hold: Hold, listener: Listener | None = None) -> float:
+async def acquire_for_caller(hold: Hold, listener: Listener | None = None) -> float:
     """Acquire the lock, hand the hold over to the caller, and return the lease deadline."""
     await acquired(hold, listener)
     return _let_go(hold)
 
 
 async def _had_in_session(parts: Parts, new_hold: Callable[[], Hold]) -> tuple[Hold, float]:
-    """Acquire the lock like :func:`_had`, after opening the session's part in its group if that is missing."""
+    """Run :func:`acquire_for_caller`, after opening the session's part in the lock's group if that is missing."""
     await check_unsealed(parts)
     opened: set[int] = set()
     while True:
         hold = new_hold()
         try:
-            return hold, await _had(hold)
+            return hold, await acquire_for_caller(hold)
         except SessionLost:
             # The name may move to yet another group meanwhile.
             if hold.group.number in opened or not parts.is_noted(hold.group.number):

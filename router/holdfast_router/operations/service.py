@@ -1,10 +1,10 @@
-"""The entry point for all operations of HTTP and gRPC callers."""
+"""The entry point for all operations of HTTP, gRPC and Redis callers."""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Iterable, Sequence
-from contextlib import nullcontext
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
+from contextlib import asynccontextmanager, nullcontext
 from functools import partial
 from hashlib import blake2b
 from itertools import zip_longest
@@ -37,6 +37,7 @@ from .bulkheads import Bulkheads
 from .callers import Caller, uncancel
 from .error_statuses import problem_of
 from .holdings import Holding
+from .keys import KEY_TIMEOUT_MS, KeyOperations
 from .local_link import Leaders, Links, Use, Uses
 from .locks import LockOperations
 from .recent_callers import RecentCallers
@@ -125,6 +126,9 @@ class Operations:
         A release by LockID goes through a different client. Even below level 5, the group therefore treats that release
         as a revocation and does not free the lock immediately.
         """
+        self._key_links = Links(listener, table, roles, self._uses, KEY_TIMEOUT_MS)
+        """The internal clients for Redis commands, which have a shorter deadline."""
+        self._all_links = (self._links, self._holding_links, self._key_links)
         self._admission = AdmissionGuard(limiter)
         self._read_refusal = read_refusal
         signer = TextSigner(secret)
@@ -136,6 +140,14 @@ class Operations:
         )
         self._recipes = RecipeOperations(self._core_of, self._holding_core_of, self._locks, signer, secrets)
         self._sessions = SessionOperations(self._core_of, signer, longest_ttl_ms, self._leaders, formed_groups)
+        self.keys = KeyOperations(
+            core_of=self._key_core_of,
+            admitted=self._admitted,
+            charge=limiter.charge_unpaid,
+            audited=self._audited,
+            watch=self.watch,
+            longest_ttl_ms=longest_ttl_ms,
+        )
 
     def caller(self, key: str, address: str = "", request: bytes = b"") -> Caller:
         """Authenticate an API key and return its caller. Raises ``Unauthenticated`` or ``Forbidden``."""
@@ -151,6 +163,10 @@ class Operations:
     def _holding_core_of(self, tenant: int) -> ClientCore:
         check_tenant(tenant)
         return self._holding_links.core(tenant)
+
+    def _key_core_of(self, tenant: int) -> ClientCore:
+        check_tenant(tenant)
+        return self._key_links.core(tenant)
 
     def rate_limit_status(self, caller: Caller) -> RateLimitStatus:
         """Return how much of its rate limit the caller's tenant has left."""
@@ -315,17 +331,21 @@ class Operations:
     async def _audit_if_immediate_steal(
         self, caller: Caller, asked: Taking, acquire: Callable[[Caller, Taking], Awaitable[R]]
     ) -> R:
-        """Run an acquire. If it steals the lock without waiting for the holder to stop, write an audit record first and
-        record the outcome afterwards."""
+        """Run an acquire. Audit it if it steals the lock without waiting for the holder to stop."""
         if not asked.now:
             return await acquire(caller, asked)
         check_permission(caller.principal, KeyRole.ADMIN, asked.name)
-        ended = await self._note(caller.principal, caller.address, "lock.steal", asked.name, asked.reason)
+        async with self._audited(caller, "lock.steal", asked.name, asked.reason):
+            return await acquire(caller, asked)
+
+    @asynccontextmanager
+    async def _audited(self, caller: Caller, action: str, target: str, reason: str = "") -> AsyncIterator[None]:
+        """Write an audit record before the block runs, and record its outcome afterwards."""
+        ended = await self._note(caller.principal, caller.address, action, target, reason)
         outcome = "unknown"
         try:
-            result = await acquire(caller, asked)
+            yield
             outcome = "done"
-            return result
         except HoldfastError as error:
             outcome = problem_of(error).slug
             raise
@@ -405,10 +425,10 @@ class Operations:
     def forget(self, tenants: Iterable[int]) -> None:
         """Close the internal clients of tenants that were deleted."""
         deleted = list(tenants)
-        self._links.forget(deleted)
-        self._holding_links.forget(deleted)
+        for links in self._all_links:
+            links.forget(deleted)
 
     async def close(self) -> None:
         """Cancel the requests that are still waiting, and close the internal clients."""
-        await asyncio.gather(self._links.close(), self._holding_links.close())
+        await asyncio.gather(*(links.close() for links in self._all_links))
         self._admission.close()

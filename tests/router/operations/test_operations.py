@@ -297,7 +297,7 @@ async def test_cancelling_a_duplicate_request_keeps_the_grant_that_the_original_
         raise asyncio.CancelledError
 
     with monkeypatch.context() as patch:
-        patch.setattr(locks, "ask" if in_session else "_had", no_answer if in_session else _given_up)
+        patch.setattr(locks, "ask" if in_session else "acquire_for_caller", no_answer if in_session else _given_up)
         with pytest.raises(asyncio.CancelledError):
             await two.operations.acquire(node.caller(two, request=REQUEST), asked)
     with pytest.raises(LockTimeout):  # This also waits for earlier operations on the same group.

@@ -1,0 +1,208 @@
+"""Runs a function on one Redis key atomically: it guesses the key's state and sends a conditional write.
+
+A right guess saves a read, so taking and releasing a lock each cost one log entry. A failed condition returns the real
+state, on which the function runs again. No result or error that depends on the state is returned from a guess.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Sequence
+from math import inf
+from typing import Final, Generic, TypeVar
+
+import msgspec
+
+from holdfast.core.call import Answer, CoordinatingCall
+from holdfast.core.client import ClientCore
+from holdfast.core.lease import ELSEWHERE_MS
+from holdfast.core.lock import Hold
+from holdfast.core.refusals import refusal
+from holdfast.errors import InvalidArgument, LockLost, LockTimeout, QuotaExceeded, VersionMismatch
+from holdfast.protocol.frames import Kind, LockView, Options, Status
+from holdfast.protocol.levels import HARDENED
+from holdfast.protocol.limits import KEY_TTL_MS_MAX, METADATA_BYTES_MAX
+from holdfast.protocol.names import check_name
+from holdfast.protocol.permissions import check_permission
+from holdfast.protocol.redis_keys import FOREVER, KeyType, KeyView, key_digest, key_view
+from holdfast.protocol.tenants import KeyRole
+
+from .callers import Caller
+from .key_state import STRING, Key, KeyState
+from .local_link import ask, trace_context
+from .locks import acquire_for_caller, attributed
+
+T = TypeVar("T")
+
+GUESSES_MAX: Final = 4
+PRIORITY_STEPS_MAX: Final = 500
+"""The most Lua steps of a run that may have priority. A longer run also ends the guessing, which precedes admission."""
+RECALL_TTL_MS: Final = 1000
+"""The TTL of the ordinary hold through which the router takes a name from negative caches or from an agent."""
+
+FREE: Final = KeyState()
+_GUESSED_TTL_MS: Final = 1000
+_GUESSED_DEADLINE: Final = -1
+"""A deadline that no key has, so that a write which depends on a guessed TTL only fetches the real state."""
+
+
+class Procedure(Generic[T]):
+    """A command, script or transaction. Call :meth:`guess` if it may write, then :meth:`finish` and :meth:`result`."""
+
+    def __init__(self, caller: Caller, program: Callable[[Key], T]) -> None:
+        self._caller = caller
+        self._program = program
+        self.steps = 0
+        """The number of Lua steps in all runs."""
+        self.writes = 0
+        """The number of writes that were sent."""
+        self.is_writing = False
+        """Whether a write has been sent and has no response yet."""
+        self._run(FREE, None)
+
+    def _run(self, state: KeyState, name: str | None) -> None:
+        self.key = key = Key(state, name)
+        self._error: Exception | None = None
+        try:
+            self._reply = self._program(key)
+        except Exception as error:  # noqa: BLE001 - result() raises it if the state turns out to be the real one
+            self._error = error
+        self.has_write = key.has_write and self._error is None
+        self.steps += key.steps
+
+    def guess(self, values: Sequence[bytes]) -> None:
+        """Run the function on strings with each of these values, until a run writes."""
+        for value in values[:GUESSES_MAX] or (b"",):
+            key = self.key
+            if self.has_write or key.name is None or key.steps > PRIORITY_STEPS_MAX:
+                return
+            if key.initial is not FREE and not key.saw_value:
+                return  # Another value would make no difference.
+            self._run(KeyState(STRING, value, _GUESSED_TTL_MS, _GUESSED_DEADLINE), key.name)
+
+    async def finish(self, core: ClientCore, longest_ttl_ms: int) -> None:
+        """Repeat the function until its write succeeds, or until it writes nothing to the real state."""
+        name = self.key.name
+        if name is None:
+            return
+        check_name(name)
+        check_permission(self._caller.principal, KeyRole.READ, name)
+        if not self.has_write:
+            self._run(await _read(core, name), name)
+        while self.has_write:
+            try:
+                state = await self._write(core, name, longest_ttl_ms)
+            except (InvalidArgument, QuotaExceeded):
+                # The function may write something else, or nothing, to the real state.
+                state = await _read(core, name)
+                if state.version == self.key.initial.version:
+                    raise
+            if state is None:
+                return
+            self._run(state, name)
+
+    def result(self) -> T:
+        """Return the reply of the last run, or raise its error."""
+        if self._error is not None:
+            raise self._error
+        return self._reply
+
+    async def _write(self, core: ClientCore, name: str, longest_ttl_ms: int) -> KeyState | None:
+        """Send the write of the last run. Return None if it succeeded, and otherwise the real state."""
+        check_permission(self._caller.principal, KeyRole.LOCKS, name)
+        key, initial = self.key, self.key.initial
+        options, ttl_ms = _change_of(key)
+        await _check_level(core, name)
+        if key.wrote_value and key.exists:
+            attributed(options, self._caller, core.group_of(name))
+        if initial.type != FREE.type:
+            if key.saw_value:
+                options.request = key_digest(initial.type, initial.value)
+            deadline, token = (initial.deadline, initial.token) if key.saw_ttl else (0, 0)
+            status, _, detail = await self._send(core, Kind.UPDATE, name, options, ttl_ms, deadline, token)
+        else:
+            status, _, detail = await self._send(core, Kind.CREATE, name, options, ttl_ms)
+            if status == Status.CHANGED:
+                status, _, detail = await self._recall(core, name, options, ttl_ms, longest_ttl_ms)
+        if status == Status.OK:
+            return None
+        if status not in (Status.BUSY, Status.CHANGED):
+            raise refusal(status, detail, name, None)
+        view = None if detail is None else msgspec.convert(detail, KeyView)
+        return await _read(core, name) if view is None or view.value is None else _state_of(core, view)
+
+    async def _recall(self, core: ClientCore, name: str, options: Options, ttl_ms: int, longest_ttl_ms: int) -> Answer:
+        """Acquire the name, which recalls its negative caches or delegated hold, and replace that hold with the key."""
+        attribution = attributed(Options(), self._caller, core.group_of(name))
+        hold = Hold(core, name, min(RECALL_TTL_MS, longest_ttl_ms), 0, attribution, None, True)
+        hold.trace = trace_context()
+        try:
+            await acquire_for_caller(hold)
+        except (LockTimeout, LockLost):
+            return Status.BUSY, 0, None
+        answer = None
+        try:
+            answer = await self._send(core, Kind.CREATE, name, options, ttl_ms, hold.token)
+            return answer
+        finally:
+            if answer is None or answer[0] != Status.OK:
+                hold.release_grant()
+
+    async def _send(
+        self, core: ClientCore, kind: Kind, name: str, options: Options, ttl_ms: int, token: int = 0, lease: int = 0
+    ) -> Answer:
+        self.writes += 1
+        self.is_writing = True
+        answer = await write(core, kind, name, options, ttl_ms, token, lease)
+        self.is_writing = False
+        return answer
+
+
+def write(
+    core: ClientCore, kind: Kind, name: str, options: Options, ttl_ms: int = 0, token: int = 0, lease: int = 0
+) -> asyncio.Future[Answer]:
+    """Send a CREATE or UPDATE. The core repeats it under one sequence number, so it takes effect at most once."""
+    core.check_open()
+    waiter: asyncio.Future[Answer] = asyncio.get_running_loop().create_future()
+    CoordinatingCall(core, waiter, int(kind), name, token, options, None, ttl_ms, lease, trace_context())
+    return waiter
+
+
+def _change_of(key: Key) -> tuple[Options, int]:
+    """Return the options and the TTL column that describe the effect of a run."""
+    if not key.exists:
+        return Options(mode=int(KeyType.FREE)), 0
+    value, ttl_ms = key.current_value, key.current_ttl_ms
+    if len(value) > METADATA_BYTES_MAX:
+        raise InvalidArgument(f"a key's value must be at most {METADATA_BYTES_MAX} bytes, got {len(value)}")
+    if ttl_ms is not None and ttl_ms > KEY_TTL_MS_MAX:
+        raise InvalidArgument(f"a key's TTL must be at most 400 days ({KEY_TTL_MS_MAX} ms), got {ttl_ms} ms")
+    options = Options(mode=key.current_type, metadata=value) if key.wrote_value else Options()
+    if key.wrote_ttl or key.initial.type == FREE.type:
+        return options, FOREVER if ttl_ms is None else ttl_ms
+    return options, 0
+
+
+async def _check_level(core: ClientCore, name: str) -> None:
+    while (group := core.group_of(name)).level < HARDENED:
+        if group.led_ms != -inf:
+            raise VersionMismatch(
+                f"keys require cluster level {HARDENED}: update the nodes and routers, then run 'holdfast upgrade'"
+            )
+        await asyncio.sleep(ELSEWHERE_MS / 1000)  # Only a leader announces the level.
+
+
+async def _read(core: ClientCore, name: str) -> KeyState:
+    answer = await ask(core, Kind.GET, name)
+    if answer.status != Status.OK:
+        raise refusal(answer.status, answer.detail, name, None)
+    return _state_of(core, key_view(msgspec.convert(answer.detail, LockView)))
+
+
+def _state_of(core: ClientCore, view: KeyView) -> KeyState:
+    if view.type == KeyType.FREE:
+        return FREE
+    ttl_ms = None if view.remaining_ms == FOREVER else view.remaining_ms
+    if view.type == KeyType.FOREIGN:
+        return KeyState(STRING, b"holdfast:%032x" % core.rng.getrandbits(128), ttl_ms, is_foreign=True)
+    return KeyState(view.type, view.value or b"", ttl_ms, view.deadline, view.token)

@@ -1,0 +1,239 @@
+"""Operations on the keys of Redis clients, with their admission, charges, deadline and errors."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import AbstractAsyncContextManager, aclosing
+from functools import partial
+from typing import Any, Final, TypeVar
+
+import msgspec
+from msgspec import Struct
+
+from holdfast._util.arguments import prefix_of
+from holdfast.core.client import ClientCore
+from holdfast.core.lease import GroupClient
+from holdfast.core.refusals import refusal
+from holdfast.errors import HoldfastError, NotHeld, OutcomeUnknown, Unavailable
+from holdfast.protocol.errors import Throttled
+from holdfast.protocol.frames import Kind, LockPage, LockView, Options, Status
+from holdfast.protocol.limits import KEY_TTL_MS_MAX, LIST_PAGE_MAX, SLOTS
+from holdfast.protocol.names import slot_of
+from holdfast.protocol.permissions import check_permission
+from holdfast.protocol.redis_keys import KeyType, key_view
+from holdfast.protocol.tenants import KeyRole
+
+from .callers import Caller
+from .error_statuses import problem_of
+from .key_procedure import FREE, PRIORITY_STEPS_MAX, Procedure, write
+from .key_state import Key, KeyState, Locked
+from .local_link import ask
+from .requests import Acquire, Done, Get, ListLocks, Release, Renew, Renewed, Watch
+from .streams import Shown
+
+T = TypeVar("T")
+
+DEADLINE_MS: Final = 3_900
+"""The time in which a command ends. Its reply must arrive within 4 s, because redis-py may resend it after 5 s."""
+KEY_TIMEOUT_MS: Final = 3_500.0
+"""The timeout of one read or write. It ends before the deadline, because only the core knows if a write was sent."""
+THROTTLED_MS_MAX: Final = 2_000
+STEPS_PER_OPERATION: Final = 200
+"""The number of Lua tokens parsed, or steps run, that cost one more operation."""
+INCLUDED_WRITES: Final = 2
+"""The number of writes that a command may send before each further one costs an operation."""
+
+_CODES: Final = {
+    "unauthenticated": "WRONGPASS",
+    "forbidden": "NOPERM",
+    "outcome-unknown": "UNKNOWN",
+    **dict.fromkeys(("throttled", "overloaded", "unavailable", "rejected"), "TRYAGAIN"),
+}
+
+
+def error_text(error: HoldfastError) -> str:
+    """Return the text of the error reply, which starts with its code."""
+    return f"{'LOCKED' if isinstance(error, Locked) else _CODES.get(problem_of(error).slug, 'ERR')} {error}"
+
+
+class KeyOperations:
+    """Runs the commands of Redis clients. The deadline of each counts from the arrival time of its ``Caller``."""
+
+    def __init__(
+        self,
+        *,
+        core_of: Callable[[int], ClientCore],
+        admitted: Callable[[Caller, Any, Callable[[Caller, Any], Awaitable[Any]]], Awaitable[Any]],
+        charge: Callable[[int, int], None],
+        audited: Callable[[Caller, str, str], AbstractAsyncContextManager[None]],
+        watch: Callable[[Caller, Watch], Awaitable[Shown]],
+        longest_ttl_ms: Callable[[int], int],
+    ) -> None:
+        self._core_of = core_of
+        self._admitted = admitted
+        self._charge = charge
+        self._audited = audited
+        self._watch = watch
+        self._longest_ttl_ms = longest_ttl_ms
+
+    async def run(
+        self,
+        caller: Caller,
+        program: Callable[[Key], T],
+        guesses: Sequence[bytes] = (),
+        *,
+        parsed: int = 0,
+        is_read: bool = False,
+    ) -> T:
+        """Run ``program`` atomically on the key that it names, and return its result.
+
+        ``guesses`` are the values that the key is likely to have, and ``parsed`` is the number of Lua tokens that were
+        parsed for this command. If the program raises an exception, its writes are discarded.
+        """
+        procedure = Procedure(caller, program)
+        if not is_read:
+            procedure.guess(guesses)
+        attempt = partial(
+            self._admitted, caller, _admitted_as(caller, procedure, is_read), partial(self._finish, procedure)
+        )
+        try:
+            await _in_time(caller, attempt, lambda: procedure.is_writing)
+        finally:
+            more = (parsed + procedure.steps) // STEPS_PER_OPERATION + max(procedure.writes - INCLUDED_WRITES, 0)
+            if more:
+                self._charge(caller.tenant, more)
+        return procedure.result()
+
+    async def _finish(self, procedure: Procedure[T], caller: Caller, _: Struct) -> object:
+        """Finish an admitted command, and return its effect in the form that the priority budget understands."""
+        await procedure.finish(self._core_of(caller.tenant), self._longest_ttl_ms(caller.tenant))
+        if not procedure.has_write:
+            return _NO_EFFECT
+        if procedure.key.exists and procedure.key.wrote_ttl:
+            return Renewed(expires_in_ms=procedure.key.current_ttl_ms or KEY_TTL_MS_MAX)
+        return Done()
+
+    async def read(self, caller: Caller, name: str) -> KeyState:
+        def state_of(key: Key) -> KeyState:
+            key.name = name
+            return key.initial
+
+        return await self.run(caller, state_of, is_read=True)
+
+    async def wait_until_free(self, caller: Caller, name: str) -> None:
+        """Return as soon as the name is free. This wait has no deadline."""
+        async with aclosing(await _in_time(caller, partial(self._watch, caller, Watch(name=name)))) as states:
+            while not isinstance(view := await states.next_view(), LockView) or key_view(view).type != KeyType.FREE:
+                pass
+
+    async def scan(self, caller: Caller, prefix: str, cursor: int, count: int) -> tuple[int, list[str]]:
+        """Return the next cursor, and the names in use in the slots up to it. The first and last cursors are 0.
+
+        A page has about ``count`` names from each group. Slots never change, so a scan can continue after a move.
+        """
+        if not 0 <= cursor < SLOTS:
+            return 0, []
+        cursor, views = await self._listed(caller, prefix, partial(self._page, cursor, count))
+        return cursor, [view.name for view in views]
+
+    async def names(self, caller: Caller, prefix: str) -> list[str]:
+        """Return all names in use that start with ``prefix``."""
+        cursor, names = await self.scan(caller, prefix, 0, LIST_PAGE_MAX)
+        while cursor:
+            cursor, more = await self.scan(caller, prefix, cursor, LIST_PAGE_MAX)
+            names += more
+        return names
+
+    async def flush(self, caller: Caller, prefix: str, is_included: Callable[[str], bool]) -> None:
+        """Delete the included keys under ``prefix``, page by page. Foreign names stay."""
+        check_permission(caller.principal, KeyRole.ADMIN, prefix)
+        has_begun = False
+
+        async def delete_page(slot: int, _: Caller, asked: ListLocks) -> int:
+            nonlocal has_begun
+            slot, views = await self._page(slot, LIST_PAGE_MAX, caller, asked)
+            core, deletion = self._core_of(caller.tenant), Options(mode=int(KeyType.FREE))
+            names = [view.name for view in views if key_view(view).type != KeyType.FOREIGN and is_included(view.name)]
+            self._charge(caller.tenant, len(names))
+            has_begun |= bool(names)
+            answers = await asyncio.gather(*(write(core, Kind.UPDATE, name, deletion) for name in names))
+            for name, (status, _token, detail) in zip(names, answers, strict=True):
+                if status not in (Status.OK, Status.BUSY):
+                    raise refusal(status, detail, name, None)
+            return slot
+
+        async def delete_all() -> None:
+            async with self._audited(caller, "lock.flush", f"{prefix}*"):
+                cursor = 0
+                try:
+                    while cursor := await self._listed(caller, prefix, partial(delete_page, cursor)):
+                        pass
+                except HoldfastError as error:
+                    if has_begun:
+                        raise OutcomeUnknown(f"only some keys may have been deleted: {error}") from None
+                    raise
+
+        await _in_time(caller, delete_all, lambda: has_begun)
+
+    async def _listed(self, caller: Caller, prefix: str, carry_out: Callable[[Caller, ListLocks], Awaitable[T]]) -> T:
+        result: T = await _in_time(caller, partial(self._admitted, caller, ListLocks(prefix=prefix), carry_out))
+        return result
+
+    async def _page(self, slot: int, count: int, caller: Caller, asked: ListLocks) -> tuple[int, list[LockView]]:
+        check_permission(caller.principal, KeyRole.READ, prefix_of(asked.prefix))
+        core = self._core_of(caller.tenant)
+        pages = await asyncio.gather(*(_slots(core, group, asked.prefix, slot, count) for group in core.all_groups()))
+        end = min(reached for reached, _ in pages)
+        views = (view for _, page in pages for view in page if slot_of(caller.tenant, view.name) < end)
+        return end % SLOTS, [view for view in views if key_view(view).type != KeyType.FREE]
+
+
+_NO_EFFECT: Final = NotHeld("the command has changed nothing")
+
+
+def _admitted_as(caller: Caller, procedure: Procedure[T], is_read: bool) -> Struct:
+    """Return the HTTP request that has the same priority and is counted in the same way as the command."""
+    key = procedure.key
+    if is_read or key.name is None or caller.principal.role == KeyRole.READ:
+        return Get(name=key.name or "")
+    if (procedure.has_write and key.initial is FREE) or key.steps > PRIORITY_STEPS_MAX:
+        return Acquire(name=key.name)
+    return Release(name=key.name) if procedure.has_write and not key.exists else Renew(name=key.name)
+
+
+async def _in_time(caller: Caller, attempt: Callable[[], Awaitable[T]], is_writing: Callable[[], bool] = bool) -> T:
+    """Return the result of ``attempt`` before the command's deadline. Repeat it for a while if it is throttled."""
+    left_ms = DEADLINE_MS - caller.elapsed_ms()
+    try:
+        async with asyncio.timeout(left_ms / 1000):
+            while left_ms > 0:
+                try:
+                    return await attempt()
+                except Throttled as error:
+                    patience_ms = THROTTLED_MS_MAX - caller.elapsed_ms()
+                    if patience_ms <= 0:
+                        raise
+                    await asyncio.sleep(min(max(error.retry_after_ms, 1), patience_ms) / 1000)
+    except TimeoutError:
+        if is_writing():
+            raise OutcomeUnknown("the write got no response within 4 s, and may still take effect") from None
+    raise Unavailable("the command could not be completed within 4 s, and has changed nothing")
+
+
+async def _slots(
+    core: ClientCore, group: GroupClient, prefix: str, slot: int, count: int
+) -> tuple[int, list[LockView]]:
+    """List a group's locks from ``slot`` to at least the end of that slot. Also return the first incomplete slot."""
+    views: list[LockView] = []
+    options = Options(cursor=f"{slot}:", limit=min(count, LIST_PAGE_MAX))
+    while True:
+        answer = await ask(core, Kind.LIST, prefix, 0, options, group=group)
+        if answer.status != Status.OK:
+            raise refusal(answer.status, answer.detail, prefix, None)
+        page = msgspec.convert(answer.detail, LockPage)
+        views += page.locks
+        reached = int(page.cursor.partition(":")[0]) if page.cursor else SLOTS
+        if reached > slot:
+            return reached, views
+        options = Options(cursor=page.cursor, limit=min(2 * options.limit, LIST_PAGE_MAX))
