@@ -1,0 +1,248 @@
+"""Runs a parsed Lua script within a number of steps.
+
+A step is a statement, an operation, or one element that the library handles. Each takes bounded time and allocates at
+most one bounded string, so the steps also bound a run's time and memory.
+"""
+
+from __future__ import annotations
+
+import math
+import operator
+from collections.abc import Callable, Iterator, Sequence
+from itertools import chain, repeat
+from typing import Any, Final
+
+from .lua_library import GLOBALS, STRING_METHODS, UNSUPPORTED_GLOBALS, Call, to_reply
+from .lua_parser import Node
+from .lua_values import (
+    LuaError,
+    Table,
+    Value,
+    c_string,
+    check_string,
+    is_true,
+    rounded,
+    to_number,
+    to_string,
+    type_name,
+    unsupported,
+)
+from .replies import Error, Refused, Reply
+
+RUN_STEPS_MAX: Final = 2000
+
+
+def _divide(left: float, right: float) -> float:
+    return left / right if right else left * math.copysign(math.inf, right)
+
+
+_ARITHMETIC: Final[dict[str, Callable[[float, float], float]]] = {
+    "+": operator.add,
+    "-": operator.sub,
+    "*": operator.mul,
+    "/": _divide,
+    "%": lambda left, right: left - rounded(math.floor, _divide(left, right)) * right,
+}
+_ORDER: Final[dict[str, Callable[[Any, Any], bool]]] = {
+    "<": operator.lt,
+    ">": operator.gt,
+    "<=": operator.le,
+    ">=": operator.ge,
+}
+_BREAK: Final[list[Value]] = []
+
+
+class Run:
+    """One run of a script. ``command`` is its only way to reach anything outside itself."""
+
+    def __init__(self, command: Callable[[list[bytes]], Reply], keys: Sequence[bytes], argv: Sequence[bytes]) -> None:
+        self.steps = 0
+        self._command = command
+        self._globals = {**GLOBALS, b"KEYS": Table(keys), b"ARGV": Table(argv)}
+        self._locals: dict[int, Value] = {}
+        self._line = 1
+
+    def reply(self, statements: list[Node], sha: bytes) -> Reply:
+        """Run the script and return its reply, which may be an error. Raise ``Refused`` to discard its writes."""
+        try:
+            return to_reply((self._block(statements) or [None])[0], self._spend)
+        except LuaError as error:
+            text = b"ERR user_script:%d: %s" % (self._line, str(error).encode("latin-1"))
+        except Error as error:
+            text = error.text
+        return Error(b"%s script: %s, on @user_script:%d." % (text, sha, self._line))
+
+    def _spend(self, steps: int) -> None:
+        if self.steps + steps > RUN_STEPS_MAX:
+            raise Refused(f"ERR a script must take at most {RUN_STEPS_MAX} steps")
+        self.steps += steps
+
+    def _block(self, statements: list[Node]) -> list[Value] | None:
+        """Run statements. Return the values of a ``return``, ``_BREAK``, or None at the end of the block."""
+        for kind, line, operand, _ in statements:
+            self._spend(1)
+            outcome = None
+            if kind == "=":
+                self._assign(line, *operand)
+            elif kind == "if":
+                branches, otherwise = operand
+                outcome = self._block(next((body for test, body in branches if is_true(self._value(test))), otherwise))
+            elif kind == "for":
+                outcome = self._loop(line, *operand)
+            else:
+                outcome = _BREAK if kind == "break" else self._values(operand)
+            if outcome is not None:
+                return outcome
+        return None
+
+    def _assign(self, line: int, targets: list[list[Node]], expressions: list[list[Node]]) -> None:
+        self._spend(len(targets))
+        places = [
+            (self._value(target[:-1]), self._value(target[-1].operand)) if len(target) > 1 else (None, None)
+            for target in targets
+        ]
+        assignments = list(zip(targets, places, chain(self._values(expressions), repeat(None)), strict=False))
+        self._line = line
+        for target, (table, key), value in reversed(assignments):
+            if target[-1].kind == "local":
+                self._locals[target[-1].operand] = value
+            elif target[-1].kind == "global":
+                raise LuaError("Attempt to modify a readonly table")
+            elif isinstance(table, Table):
+                table.set(key, value)
+            else:
+                raise _type_error("index", table, target[-2])
+
+    def _loop(
+        self, line: int, is_numeric: bool, expressions: list[list[Node]], slots: range, body: list[Node]
+    ) -> list[Value] | None:
+        values = [self._value(each) for each in expressions] if is_numeric else self._values(expressions)
+        self._line = line
+        for row in (
+            _count(values) if is_numeric else self._iterate(Node("call", line), *[*values, None, None, None][:3])
+        ):
+            self._spend(len(slots))
+            self._locals.update(zip(slots, chain(row, repeat(None)), strict=False))
+            if (outcome := self._block(body)) is not None:
+                return None if outcome is _BREAK else outcome
+        return None
+
+    def _iterate(self, loop: Node, function: Value, state: Value, control: Value) -> Iterator[list[Value]]:
+        while (row := self._call(function, loop, [state, control], loop.line)) and (control := row[0]) is not None:
+            yield row
+
+    def _call(self, function: Value, source: Node, arguments: list[Value], line: int) -> list[Value]:
+        self._line = line
+        if not callable(function):
+            raise _type_error("call", function, source)
+        name = c_string(source.origin[1]).decode("latin-1") if source.origin else "?"
+        return function(Call(name, arguments, self._spend, self._command))
+
+    def _values(self, expressions: list[list[Node]]) -> list[Value]:
+        """Evaluate a list of expressions. A call in the last place contributes all of its results."""
+        if not expressions or (last := expressions[-1])[-1].kind != "call":
+            return [self._value(each) for each in expressions]
+        self._spend(1)
+        values = [self._value(each) for each in expressions[:-1]]
+        return values + self._call(self._value(last[:-1]), last[-2], self._values(last[-1].operand), last[-1].line)
+
+    def _value(self, expression: list[Node]) -> Value:
+        self._spend(len(expression))
+        value: Value = None
+        source = expression[0]
+        for node in expression:
+            kind, self._line, operand, _ = node
+            if kind == "constant":
+                value = operand
+            elif kind == "local":
+                value = self._locals[operand]
+            elif kind == "global":
+                value = self._globals.get(operand) or _missing_global(operand)
+            elif kind == "call":
+                value = (self._call(value, source, self._values(operand), node.line) or [None])[0]
+            elif kind == "table":
+                value = self._table(operand)
+            elif kind in ("and", "or"):
+                value = self._value(operand) if is_true(value) == (kind == "and") else value
+            elif operand is not None:
+                right, self._line = self._value(operand), node.line
+                value = _binary(kind, value, source, right, operand[-1])
+            elif kind != "parentheses":
+                value = _unary(kind, value, source)
+            source = node
+        return value
+
+    def _table(self, fields: list[tuple[list[Node] | None, list[Node]]]) -> Table:
+        table, items = Table(), []
+        for number, (key, expression) in enumerate(fields, 1):
+            if key:
+                table.set(self._value(key), self._value(expression))
+            else:
+                items += self._values([expression]) if number == len(fields) else [self._value(expression)]
+        table.set_items(items)
+        return table
+
+
+def _missing_global(name: bytes) -> Value:
+    if name in UNSUPPORTED_GLOBALS:
+        raise unsupported(f"'{name.decode()}'")
+    raise LuaError(f"Script attempted to access nonexistent global variable '{name.decode()}'")
+
+
+def _type_error(action: str, value: Value, source: Node) -> LuaError:
+    if source.origin is None:
+        return LuaError(f"attempt to {action} a {type_name(value)} value")
+    scope, name = source.origin
+    return LuaError(f"attempt to {action} {scope} '{c_string(name).decode('latin-1')}' (a {type_name(value)} value)")
+
+
+def _count(values: list[Value]) -> Iterator[list[Value]]:
+    numbers = []
+    for value, role in zip(values, ("initial value", "limit", "step"), strict=True):
+        if (number := to_number(value)) is None:
+            raise LuaError(f"'for' {role} must be a number")
+        numbers.append(number)
+    index, limit, step = numbers
+    index = index - step + step  # Lua starts one step early, which shows in the rounding.
+    while index <= limit if step > 0 else index >= limit:
+        yield [index]
+        index += step
+
+
+def _number(value: Value, source: Node) -> float:
+    if (number := to_number(value)) is None:
+        raise _type_error("perform arithmetic on", value, source)
+    return number
+
+
+def _string(value: Value, source: Node) -> bytes:
+    if (text := to_string(value)) is None:
+        raise _type_error("concatenate", value, source)
+    return text
+
+
+def _unary(kind: str, value: Value, source: Node) -> Value:
+    if kind == "not":
+        return not is_true(value)
+    if kind == "negate":
+        return -_number(value, source)
+    if not isinstance(value, bytes | Table):
+        raise _type_error("get length of", value, source)
+    return float(len(value if isinstance(value, bytes) else value.array))
+
+
+def _binary(kind: str, left: Value, left_source: Node, right: Value, right_source: Node) -> Value:
+    if kind == "index":
+        if not isinstance(table := STRING_METHODS if isinstance(left, bytes) else left, Table):
+            raise _type_error("index", left, left_source)
+        return table.get(right)
+    if kind in ("==", "~="):
+        return (type(left) is type(right) and left == right) == (kind == "==")
+    if kind == "..":
+        return check_string(_string(left, left_source) + _string(right, right_source))
+    if kind in _ARITHMETIC:
+        return _ARITHMETIC[kind](_number(left, left_source), _number(right, right_source))
+    if type(left) is type(right) and isinstance(left, float | bytes):
+        return _ORDER[kind](left, right)
+    first, second = map(type_name, (right, left) if kind.startswith(">") else (left, right))
+    raise LuaError(f"attempt to compare {f'two {first} values' if first == second else f'{first} with {second}'}")

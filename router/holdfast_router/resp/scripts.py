@@ -1,0 +1,152 @@
+"""The commands ``EVAL``, ``EVALSHA`` and ``SCRIPT``, and the scripts that a router keeps for them."""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from typing import Final
+
+from .arguments import integer, wrong_arity
+from .commands import Context
+from .lua import Run
+from .lua_parser import Node, Parser
+from .lua_values import check_string
+from .replies import OK, Error, Refused, Reply
+
+TENANT_SCRIPTS_MAX: Final = 256
+CACHE_BYTES_MAX: Final = 32 << 20
+_TOKEN_BYTES: Final = 200
+_SCRIPT_BYTES: Final = 600
+"""Upper estimates of the memory that each token of a parsed script takes, and each script besides its tokens."""
+
+_NO_SCRIPT: Final = "NOSCRIPT No matching script. Please use EVAL."
+
+
+@dataclass(frozen=True, slots=True)
+class _Script:
+    sha: bytes
+    statements: list[Node]
+    size: int
+
+
+@dataclass(slots=True)
+class _Scripts:
+    by_sha: dict[bytes, _Script] = field(default_factory=dict)
+    """One tenant's scripts, with the least recently used one first."""
+    size: int = 0
+
+
+@dataclass(slots=True)
+class ScriptCall:
+    """A command that is ready to run. Running it has no effect outside its context, so it can be repeated."""
+
+    outcome: _Script | Refused | Reply = None
+    """The script to run, or else the reply or refusal."""
+    keys: Sequence[bytes] = ()
+    """The declared keys. A script may use another key instead, as in Redis."""
+    argv: Sequence[bytes] = ()
+    parsed: int = 0
+    """The number of tokens that were parsed for this command, which count towards the tenant's rate."""
+
+    def run(self, context: Context) -> Reply:
+        """Return the reply, and add the steps to the context's key. Raise ``Refused`` to discard the writes."""
+        if isinstance(self.outcome, Refused):
+            raise self.outcome
+        if not isinstance(self.outcome, _Script):
+            return self.outcome
+        run = Run(context.for_script().call, self.keys, self.argv)
+        try:
+            return run.reply(self.outcome.statements, self.outcome.sha)
+        finally:
+            context.key.steps += run.steps
+
+
+class ScriptCache:
+    """The parsed scripts of all tenants. When it is full, the tenant that uses the most memory loses scripts."""
+
+    def __init__(self, bytes_max: int = CACHE_BYTES_MAX) -> None:
+        self._bytes_max = bytes_max
+        self._tenants: dict[int, _Scripts] = {}
+        self._size = 0
+
+    def prepare(self, tenant: int, argv: Sequence[bytes]) -> ScriptCall:
+        """Prepare ``EVAL``, ``EVALSHA`` or ``SCRIPT``.
+
+        Errors are deferred until the call runs, so that a tenant is also charged for parsing an invalid script.
+        """
+        call = ScriptCall()
+        try:
+            prepare = self._manage if argv[0].lower() == b"script" else self._evaluate
+            call.outcome = prepare(tenant, argv, call)
+        except (Error, Refused) as error:
+            call.outcome = error
+        return call
+
+    def _evaluate(self, tenant: int, argv: Sequence[bytes], call: ScriptCall) -> _Script:
+        if len(argv) < 3:
+            raise wrong_arity(argv[0])
+        is_by_sha = argv[0].lower() == b"evalsha"
+        if is_by_sha and len(argv[1]) != 40:
+            raise Error(_NO_SCRIPT)
+        count, arguments = integer(argv[2]), argv[3:]
+        if not 0 <= count <= len(arguments):
+            raise Error(f"ERR Number of keys can't be {'negative' if count < 0 else 'greater than number of args'}")
+        script = self._find(tenant, argv[1]) if is_by_sha else self._load(tenant, argv[1], call)
+        if script is None:
+            raise Error(_NO_SCRIPT)
+        check_string(max(arguments, key=len, default=b""))
+        call.keys, call.argv = arguments[:count], arguments[count:]
+        return script
+
+    def _manage(self, tenant: int, argv: Sequence[bytes], call: ScriptCall) -> Reply:
+        if len(argv) < 2:
+            raise wrong_arity(argv[0])
+        action, arguments = argv[1].lower(), argv[2:]
+        if action == b"load" and len(arguments) == 1:
+            return self._load(tenant, arguments[0], call).sha
+        if action == b"exists" and arguments:
+            return [int(self._find(tenant, sha) is not None) for sha in arguments]
+        if action in (b"load", b"exists"):
+            raise wrong_arity(b"script|" + action)
+        if action != b"flush":
+            name = argv[1][:128].decode(errors="replace")
+            raise Refused(f"ERR unknown subcommand '{name}'. SCRIPT supports only LOAD, EXISTS and FLUSH.")
+        if [mode.lower() for mode in arguments] not in ([], [b"sync"], [b"async"]):
+            raise Error("ERR SCRIPT FLUSH only support SYNC|ASYNC option")
+        self._size -= self._tenants.pop(tenant, _Scripts()).size
+        return OK
+
+    def _find(self, tenant: int, sha: bytes) -> _Script | None:
+        scripts = self._tenants.get(tenant)
+        if scripts is None or (script := scripts.by_sha.pop(sha.lower(), None)) is None:
+            return None
+        scripts.by_sha[script.sha] = script
+        return script
+
+    def _load(self, tenant: int, source: bytes, call: ScriptCall) -> _Script:
+        sha = hashlib.sha1(source, usedforsecurity=False).hexdigest().encode()
+        if script := self._find(tenant, sha):
+            return script
+        parser = Parser(source)
+        try:
+            script = _Script(sha, parser.parse(), _SCRIPT_BYTES + len(source) + parser.tokens * _TOKEN_BYTES)
+        finally:
+            call.parsed = parser.tokens
+        scripts = self._tenants.setdefault(tenant, _Scripts())
+        scripts.by_sha[sha] = script
+        scripts.size += script.size
+        self._size += script.size
+        if len(scripts.by_sha) > TENANT_SCRIPTS_MAX:
+            self._evict_from(tenant)
+        while self._size > self._bytes_max:
+            self._evict_from(max(self._tenants, key=lambda each: self._tenants[each].size))
+        return script
+
+    def _evict_from(self, tenant: int) -> None:
+        scripts = self._tenants[tenant]
+        size = scripts.by_sha.pop(next(iter(scripts.by_sha))).size
+        scripts.size -= size
+        self._size -= size
+        if not scripts.by_sha:
+            del self._tenants[tenant]
