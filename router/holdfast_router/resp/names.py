@@ -19,6 +19,8 @@ _SIGNAL_PREFIX: Final = b"lock-signal:"
 def database_number(text: bytes) -> int:
     """Parse the argument of ``SELECT``."""
     number = integer(text)
+    if not -(1 << 31) <= number < 1 << 31:
+        raise Error("ERR value is out of range, value must between -2147483648 and 2147483647")
     if not 0 <= number < DATABASES:
         raise Error("ERR DB index is out of range")
     return number
