@@ -1,6 +1,7 @@
-"""Bugs with a loss of which the holder can learn only from the response to its release."""
+"""Bugs between the loss of a lock and its release."""
 
 from holdfast.core.lock import Hold
+from holdfast.core.session import SessionPart
 
 from .mutant import Mutant, Promise, Selection, patch
 
@@ -9,5 +10,10 @@ MUTANTS = (
         "a release of a stolen lock reports success", Promise.TOLD,
         patch(Hold, "_released_too_late", lambda self, reason, text: self._released()),
         (Selection(("tests/sdk/test_late_loss.py",)),),
+    ),
+    Mutant(
+        "a session ends its lease while the holder of a stolen lock cleans up", Promise.ONE_HOLDER,
+        patch(SessionPart, "wanted", property(lambda self: bool(self._users) and not self._ending)),
+        (Selection(("tests/sdk/core/test_races.py",)),),
     ),
 )  # fmt: skip

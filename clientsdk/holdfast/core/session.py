@@ -14,7 +14,7 @@ from holdfast.protocol.frames import HoldsView, Kind, Options, Reason, Status
 from holdfast.protocol.limits import ANSWERS_PER_CLIENT_MAX, HOLDS_PAGE_MAX
 
 from .client import ClientCore
-from .grant import Grant, LockLease
+from .grant import LOST, Grant, LockLease
 from .lease import END, SESSION_RENEWAL_MS_MAX, GroupClient, valid_until
 from .lock import Hold
 from .refusals import refusal, share_pause_ms
@@ -161,8 +161,8 @@ class SessionPart(LockLease):
     """
 
     __slots__ = (
-        "_deferred", "_ending", "_fetched_tokens", "_holds", "_losses", "_opening", "_out_of_share", "_users",
-        "session",
+        "_deferred", "_ending", "_fetched_tokens", "_holds", "_losses", "_opening", "_out_of_share", "_unreleased",
+        "_users", "session",
     )  # fmt: skip
 
     def __init__(self, session: SessionCore, group: GroupClient) -> None:
@@ -172,6 +172,11 @@ class SessionPart(LockLease):
         """The holds by token. A token has several holds if the lock is held reentrantly."""
         self._users: dict[Hold, None] = {}
         """The holds that are requesting, awaiting or holding a lock under this lease."""
+        self._unreleased: dict[Hold, float] = {}
+        """The lost holds whose holders may still be cleaning up, each with the last deadline that it knew.
+
+        The lease must outlast them, because ending it would pass their locks on at once.
+        """
         self._deferred: list[tuple[Hold, int]] = []
         """The acquires that are waiting for the group to open this lease, each with its ``wait_ms``."""
         self._fetched_tokens: set[int] = set()
@@ -192,7 +197,8 @@ class SessionPart(LockLease):
 
     @property
     def wanted(self) -> bool:
-        return bool(self._users) and not self._ending
+        is_used = bool(self._users) or any(hold.state is LOST for hold in self._unreleased)
+        return is_used and not self._ending
 
     # Opening.
 
@@ -286,6 +292,8 @@ class SessionPart(LockLease):
     def detach(self, hold: Grant) -> None:
         assert isinstance(hold, Hold)
         self._users.pop(hold, None)
+        if hold.state is LOST:
+            self._unreleased[hold] = self.until_ms
         others = tuple(other for other in self._holds.get(hold.token, ()) if other is not hold)
         if others:
             self._holds[hold.token] = others
@@ -308,6 +316,12 @@ class SessionPart(LockLease):
         if self._busy or self._fetching or due_ms > self.until_ms:
             due_ms = self.until_ms
         self.group.wheel.add(self, due_ms)
+
+    def due(self, now_ms: float) -> None:
+        for hold, until_ms in list(self._unreleased.items()):
+            if hold.state is not LOST or until_ms <= now_ms:
+                del self._unreleased[hold]
+        super().due(now_ms)
 
     def answered(
         self, kind: int, status: int, token: int, deadline_ms: int, detail: Any, seq: int, sent_ms: float

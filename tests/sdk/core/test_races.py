@@ -357,6 +357,24 @@ def answered_late(world: World, peer: Peer, lock: Lock, meanwhile: Callable[[], 
     world.settle()
 
 
+@pytest.mark.parametrize("is_released", [True, False])
+def test_session_keeps_its_lease_while_the_holder_of_its_only_lock_cleans_up_after_a_steal(
+    world: World, peer: Peer, other: Peer, is_released: bool
+) -> None:
+    session = peer.session(TTL)
+    robbed, thief = held(peer.lock(A, session=session)), other.lock(A, HOUR, wait_ms=HOUR, steal=True)
+    deadline_ms = robbed.hold.until_ms
+    thief.acquire()
+    world.pass_time(TTL / 2 if is_released else deadline_ms - world.now_ms, 250)
+    assert (robbed.losses, thief.state()) == ([Reason.STOLEN], State.WAITING)
+    if is_released:
+        robbed.release()
+    world.pass_time(TTL / 3 + 500, 250)
+    assert thief.state() == State.HELD
+    assert not peer.core.holds_locks
+    assert not session.losses
+
+
 def test_waiter_whose_response_arrives_late_detects_the_grant_that_it_missed(
     world: World, peer: Peer, other: Peer
 ) -> None:
