@@ -16,7 +16,7 @@ import pytest
 import holdfast
 import holdfast.sync
 from holdfast._client import base_lock
-from holdfast._transport import agent_tasks
+from holdfast._transport import agent_stream, agent_tasks
 from holdfast.core.agent import AgentCore
 from holdfast.errors import AlreadyHeld, ClientClosed, InvalidArgument, LockLost, LockTimeout, Unavailable
 from holdfast.protocol.frames import Reason
@@ -390,6 +390,31 @@ async def test_stopped_agent_cancels_the_body_at_the_deadline(agent, name):
             agent.process.send_signal(signal.SIGCONT)
         async with client.lock(name, wait=SOON_S):
             pass
+
+
+@pytest.mark.long
+async def test_waiter_keeps_its_place_while_the_agent_is_stopped(agent, rival, name, monkeypatch):
+    async def take(taker):
+        async with taker.lock(name, ttl=LONG_S):
+            order.append(taker)
+
+    async def enqueue(taker):
+        tasks.append(asyncio.create_task(take(taker)))
+        while (await rival.get(name)).waiters < len(tasks):
+            await asyncio.sleep(0.01)
+
+    order, tasks = [], []
+    async with through(agent) as client, asyncio.timeout(LONG_S):
+        async with rival.lock(name, ttl=LONG_S):
+            await enqueue(client)
+            await enqueue(rival)
+            agent.process.send_signal(signal.SIGSTOP)
+            with monkeypatch.context() as impatient:
+                impatient.setattr(agent_stream, "PING_MS", 0)
+                await asyncio.wait(tasks, timeout=3 * agent_stream.CHECK_MS / 1000)
+            agent.process.send_signal(signal.SIGCONT)
+        await asyncio.gather(*tasks)
+    assert order == [client, rival]
 
 
 @pytest.mark.long

@@ -264,21 +264,32 @@ def test_release_is_retried_until_paused_agent_resumes(agent: RunningAgent, oper
         wait_until(lambda: not operator.get("jobs/16").held, "the release")
 
 
-def test_waiter_keeps_waiting_while_agent_is_paused(
+def test_waiter_keeps_its_place_while_agent_is_paused(
     agent: RunningAgent, operator: holdfast.sync.Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("holdfast._transport.agent_socket.SILENCE_S", 0.1)
-    had: list[bool] = []
+    order = []
+
+    def take(taker):
+        with taker.lock("jobs/26", ttl=LONG_S):
+            order.append(taker)
+
     with holdfast.sync.connect(url_of(agent), agent.key) as client:
         with operator.lock("jobs/26"):
-            thread = threading.Thread(target=lambda: had.append(client.lock("jobs/26").acquire().held))
+            assert client.try_lock("jobs/26") is None  # Connect first, because a handshake has no extra patience.
+            monkeypatch.setattr("holdfast._transport.agent_socket.SILENCE_S", 0.1)
+            thread = threading.Thread(target=lambda: take(client))
             thread.start()
             wait_until(lambda: operator.get("jobs/26").waiters == 1, "the thread to wait")
             agent.process.send_signal(signal.SIGSTOP)
-            thread.join(1)  # far longer than an agent may be silent
+            behind = threading.Thread(target=lambda: take(operator))
+            behind.start()
+            wait_until(lambda: operator.get("jobs/26").waiters == 2, "the second thread to wait")
+            thread.join(1)  # far longer than the wait for a pong
             agent.process.send_signal(signal.SIGCONT)
-        thread.join(LOST_S)
-        assert had == [True]
+            monkeypatch.undo()
+        thread.join(LONG_S)
+        behind.join(LONG_S)
+        assert order == [client, operator]
 
 
 def test_grant_read_after_its_deadline_is_not_relied_on(

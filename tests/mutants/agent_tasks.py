@@ -1,7 +1,8 @@
-"""Bugs in asyncio clients whose locks the agent holds."""
+"""Bugs in the transports of clients whose locks the agent holds."""
 
 from __future__ import annotations
 
+from holdfast._transport import agent_socket, agent_stream
 from holdfast._transport.agent_tasks import AgentTasks, TaskHold
 
 from .mutant import Mutant, Promise, Selection, patch
@@ -19,5 +20,15 @@ MUTANTS = (
         "an asyncio client that closes without releasing the agent's locks", Promise.NOTHING_LEFT,
         patch(AgentTasks, "close", lambda self: self._link.pause(0)),
         (Selection((f"{_TASKS}::test_close_releases_all_locks_and_fails_pending_acquires",)),),
+    ),
+    Mutant(
+        "a task leaves the queue when its agent is slow to answer a ping", Promise.IN_ORDER,
+        patch(agent_stream, "extra_patience_ms", lambda kind, body: 0),
+        (Selection((f"{_TASKS}::test_waiter_keeps_its_place_while_the_agent_is_stopped",), long=True),),
+    ),
+    Mutant(
+        "a thread leaves the queue when its agent is slow to answer a ping", Promise.IN_ORDER,
+        patch(agent_socket, "extra_patience_ms", lambda kind, body: 0),
+        (Selection(("tests/agent/test_threads.py::test_waiter_keeps_its_place_while_agent_is_paused",), long=True),),
     ),
 )  # fmt: skip

@@ -11,6 +11,7 @@ from collections.abc import Callable
 from typing import Final
 
 from holdfast._util.clock import boottime_ms
+from holdfast.core.agent_pool import extra_patience_ms
 from holdfast.core.agent_refusals import error_of
 from holdfast.core.runtime import REQUEST_MAX
 from holdfast.errors import HoldfastError
@@ -69,13 +70,14 @@ class AgentConnection:
         if limit_ms > _FIRST_WAIT_MS and self._readable.poll(_FIRST_WAIT_MS):
             data = self._stream.recv(_RESPONSE_BYTES, _DONTWAIT)
             if len(data) >= HEADER_BYTES and not self._splitter.unfinished:
-                size, kind, _, request = _HEADER.unpack_from(data)
-                if request == number and size == len(data) - HEADER_BYTES and kind in _USUAL:
+                size, received, _, request = _HEADER.unpack_from(data)
+                if request == number and size == len(data) - HEADER_BYTES and received in _USUAL:
                     return data[HEADER_BYTES:]  # The usual case: the response and nothing else.
             answer = self._handle(number, data)
         while answer is None:
             left_ms = until_ms - boottime_ms()
-            if self._wait(min(left_ms, SILENCE_S * 1000)):
+            silence_ms = SILENCE_S * 1000 + (extra_patience_ms(kind, body) if is_pinged else 0)
+            if self._wait(min(left_ms, silence_ms)):
                 is_pinged = False
                 answer = self._receive(number)
             elif left_ms <= 0 or is_pinged:

@@ -11,6 +11,7 @@ from typing import Final
 
 from holdfast._transport.steps import Suspension
 from holdfast._util.clock import boottime_ms
+from holdfast.core.agent_pool import extra_patience_ms
 from holdfast.core.agent_refusals import error_of
 from holdfast.core.runtime import REQUEST_MAX
 from holdfast.errors import HoldfastError
@@ -60,8 +61,8 @@ class AgentStream:
         self._socket = connect(path)
         self._splitter = Splitter()
         self._number = 0
-        self._pending: dict[int, tuple[Suspension, float]] = {}
-        """The step and the deadline of each request."""
+        self._pending: dict[int, tuple[Suspension, float, int, bytes]] = {}
+        """The step, the deadline, the kind and the body of each request."""
         self._unsent = bytearray()
         self._timer: asyncio.TimerHandle | None = None
         self._timer_ms = inf
@@ -82,7 +83,7 @@ class AgentStream:
         number = self._number = self._number % REQUEST_MAX + 1
         self._send(pack(kind, 0, number, body))
         suspension = Suspension()
-        self._pending[number] = suspension, until_ms
+        self._pending[number] = suspension, until_ms, kind, body
         if until_ms < self._timer_ms:
             now_ms = boottime_ms()
             if self._timer is None:
@@ -176,19 +177,23 @@ class AgentStream:
         now_ms = boottime_ms()
         while self.is_open and self._pending and self._read() and boottime_ms() < now_ms + CHECK_MS:
             pass  # If the loop was blocked, the responses may have arrived long ago.
-        for number in [number for number, (_, until_ms) in self._pending.items() if until_ms <= now_ms]:
+        for number in [number for number, request in self._pending.items() if request[1] <= now_ms]:
             if number in self._pending:
                 self._pending.pop(number)[0].resume(TimeoutError(errno.ETIMEDOUT, "timed out waiting for a response"))
         if not self.is_open or not self._pending:
             self._stop_timer()
-        elif now_ms >= self._pinged_ms + PING_MS:
+        elif self._is_out_of_patience(now_ms - self._pinged_ms - PING_MS):
             self.fail(TimeoutError(errno.ETIMEDOUT, "timed out waiting for a response"))
         else:
             if now_ms >= self._heard_ms + PING_MS and self._pinged_ms == inf:
                 self._pinged_ms = now_ms
                 if not self._unsent:  # Otherwise a response to the unsent requests does as well.
                     self._send(pack(Msg.PING, 0, 0, b""))
-            self._check_at(min(now_ms + CHECK_MS, *(until_ms for _, until_ms in self._pending.values())), now_ms)
+            self._check_at(min(now_ms + CHECK_MS, *(request[1] for request in self._pending.values())), now_ms)
+
+    def _is_out_of_patience(self, late_ms: float) -> bool:
+        """Return whether a pong that is ``late_ms`` overdue is too late for every pending request."""
+        return all(late_ms >= extra_patience_ms(kind, body) for _, _, kind, body in self._pending.values())
 
     def _stop_timer(self) -> None:
         if self._timer is not None:
@@ -199,7 +204,7 @@ class AgentStream:
 
     def fail(self, error: OSError) -> None:
         """Close the connection, and resume every step that waits for it with the error."""
-        pending = [suspension for suspension, _ in self._pending.values()]
+        pending = [request[0] for request in self._pending.values()]
         self.close()
         for suspension in (*pending, self.end):
             suspension.resume(error)

@@ -11,7 +11,7 @@ from collections.abc import Awaitable, Callable, Coroutine
 from typing import Any, Final, Protocol
 
 from holdfast.errors import HoldfastError, OutcomeUnknown, Unavailable
-from holdfast.protocol.agent import AgentMsg, Listen, Lost
+from holdfast.protocol.agent import AgentMsg, Listen, Lost, decode_acquire
 from holdfast.protocol.frames import encode
 from holdfast.protocol.messages import Msg, decode_welcome, describing
 
@@ -28,6 +28,15 @@ _LISTEN: Final = encode(Listen(hands_over=True, reconnects=True, throttling=True
 _LISTEN_QUIETLY: Final = encode(Listen(hands_over=True, reconnects=True, quiet=True, throttling=True))
 
 Step = Coroutine[Any, Any, None]
+
+
+def extra_patience_ms(kind: int, body: bytes) -> int:
+    """Return how much longer than usual a request waits for an agent that does not respond to a ping.
+
+    Closing the connection would cost a waiting acquire its place in the queue. That place lasts as long as the lease,
+    which a slow or reloading agent may yet renew.
+    """
+    return decode_acquire(body).ttl_ms if kind == AgentMsg.ACQUIRE else 0
 
 
 class ConnectionLost(OutcomeUnknown):
