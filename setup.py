@@ -29,7 +29,7 @@ COMPILED = {
         machine/account machine/acquire machine/backlog machine/claims machine/client_table machine/dispatch
         machine/expiry machine/lease_table machine/leases machine/lock_table machine/name_index machine/release
         machine/responses machine/row_table machine/rows machine/sorted_keys machine/timers machine/tree
-        machine/work
+        machine/keys machine/work
     """,
     "router/holdfast_router": """
         admission/limiter admission/priority

@@ -22,6 +22,7 @@ from holdfast.protocol.limits import (
     DELEGATED_TOKENS_MAX,
     DELEGATED_TTL_MS_MAX,
     HOLDERS_PER_LOCK_MAX,
+    KEY_TTL_MS_MAX,
     LEASES_PER_CLIENT_MAX,
     LOCK_DELAY_MS_MAX,
     LOCKS_PER_SESSION_MAX,
@@ -37,6 +38,7 @@ from .lock_table import LockTable
 from .responses import (
     ASK_AGAIN,
     BUSY,
+    NEVER_ENDS,
     NOT_HELD,
     OK,
     PLAIN_OPTIONS,
@@ -436,7 +438,7 @@ class Acquire:
             ),
             default=clock,
         )
-        return [len(lock.queue or ()), max(first - clock, 0), max(lock.closed_until - clock, 0)]
+        return [len(lock.queue or ()), min(max(first - clock, 0), KEY_TTL_MS_MAX), max(lock.closed_until - clock, 0)]
 
     def _steal(
         self,
@@ -452,6 +454,8 @@ class Acquire:
         lock_table = self._lock_table
         lock_table.work.charge_crowd(client.tenant, len(lock.holders), 1)
         if not options.now:
+            if lock.is_held_forever:
+                return NEVER_ENDS
             answer = self.queue(lock, client, session, seq, ttl, wait or WAIT_MS_MAX, options, sdk_held)
             if answer[0] == QUEUED:
                 self._note_steal(lock, options, has_robbed=_has_unrevoked_holder(lock))

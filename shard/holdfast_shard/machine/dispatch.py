@@ -32,6 +32,7 @@ from .acquire import Acquire
 from .callers import Callers, describe, note_sender, relayed_caller
 from .claims import Claims
 from .expiry import Expiry
+from .keys import Keys
 from .leases import Leases
 from .lock_table import LockTable
 from .marks import Marks
@@ -66,15 +67,19 @@ _MARK: Final = int(Kind.MARK)
 _WITHDRAW: Final = int(Kind.WITHDRAW)
 _UNMARK: Final = int(Kind.UNMARK)
 _FINISH: Final = int(Kind.FINISH)
+_CREATE: Final = int(Kind.CREATE)
+_UPDATE: Final = int(Kind.UPDATE)
 
 _FIRST_LEVEL: Final = {
     **dict.fromkeys((_ACQUIRE, _RELEASE, _KEEPALIVE, _RENEW, _CANCEL, _OPEN, _END, _FORCE), OLDEST),
     _SETTLE: DELEGATING,
     **dict.fromkeys((_PROCLAIM, _CLAIM, _MARK, _WITHDRAW, _UNMARK), COORDINATING),
-    **dict.fromkeys((_SEAL, _FINISH), HARDENED),
+    **dict.fromkeys((_SEAL, _FINISH, _CREATE, _UPDATE), HARDENED),
 }
 """The kinds of write that a client may send, each with the level that introduced it."""
-NAMED: Final = frozenset((_ACQUIRE, _RELEASE, _FORCE, _RENEW, _SETTLE, _MARK, _WITHDRAW, _UNMARK, _PROCLAIM, _FINISH))
+NAMED: Final = frozenset(
+    (_ACQUIRE, _RELEASE, _FORCE, _RENEW, _SETTLE, _MARK, _WITHDRAW, _UNMARK, _PROCLAIM, _FINISH, _CREATE, _UPDATE)
+)
 """The operation kinds that act on a lock name. This group must own the slot of that name."""
 _READS_CROWDS: Final = frozenset((_ACQUIRE, _FORCE, _SETTLE, _MARK))
 """The operation kinds that may iterate over all holders or waiters of their lock."""
@@ -83,7 +88,7 @@ _OVERWRITING: Final = frozenset((_MARK, _WITHDRAW, _UNMARK, _FORCE))
 batch order."""
 _CHANGES: Final = frozenset((_MARK, _WITHDRAW, _PROCLAIM, _FINISH))
 """The operation kinds, other than ACQUIRE, whose request ids the group remembers."""
-_WHEN_OPEN: Final = frozenset((_ACQUIRE, _CLAIM, _MARK))
+_WHEN_OPEN: Final = frozenset((_ACQUIRE, _CLAIM, _MARK, _CREATE))
 """The operation kinds that a restored group postpones while holders of the old cluster may still be at work."""
 _NUMBERED: Final = 1 << PROCESS_SHIFT
 """The lowest value in the token column of an ACQUIRE that includes a process number."""
@@ -97,6 +102,7 @@ class Dispatcher:
         "_acquire",
         "_callers",
         "_expiry",
+        "_keys",
         "_leases",
         "_lock_table",
         "_marks",
@@ -111,6 +117,7 @@ class Dispatcher:
         self._callers = Callers()
         self._release = Release(lock_table)
         self._leases = Leases(lock_table)
+        self._keys = Keys(lock_table)
         self._marks = Marks(lock_table, self._release)
         self.claims = Claims(lock_table)
         self._expiry = Expiry(lock_table)
@@ -237,6 +244,10 @@ class Dispatcher:
             return self._release.settle(
                 client, slot, name, token, held_ms=ttl, reliance=lease, metadata=options.metadata, caller=caller
             )
+        if kind == _CREATE:
+            return self._keys.create(client, slot, name, replaced_token=token, ttl=ttl, options=options)
+        if kind == _UPDATE:
+            return self._keys.update(client, slot, name, token=lease, deadline=token, ttl=ttl, options=options)
         if options.request and kind in _CHANGES and self._lock_table.level >= HARDENED:
             return self._change_once(kind, client, seq, slot, name, lease, token, ttl, wait, options)
         if kind == _PROCLAIM:

@@ -96,8 +96,8 @@ class Expiry:
         lock_table.pass_on(lock)
 
     def _remove_tenant(self, tenant: Tenant) -> None:
-        """Remove a deleted tenant's marks, which are its only remaining rows. After the last mark, remove the
-        tenant."""
+        """Remove a deleted tenant's marks and keys, which are its only remaining rows. After the last one, remove
+        the tenant."""
         lock_table, work = self._lock_table, self._lock_table.work
         limit = max(work.steps_left, 1)
         rows = tenant.timers.take(NEVER, limit)
@@ -107,7 +107,9 @@ class Expiry:
                 lock_table.remove_mark(item)
             elif isinstance(item, Lock):
                 self._open(item)
-        if len(rows) < limit:
+            elif isinstance(item, Lease):
+                lock_table.end_lease(item, EXPIRED)
+        if len(rows) < limit and not tenant.key_owner().leases:
             lock_table.forget_tenant(tenant)
         else:
             lock_table.watch_gone(tenant, tenant.seen)

@@ -34,6 +34,7 @@ from holdfast.protocol.limits import (
     ENDED_REASON_MS,
     HOLDERS_SHOWN_MAX,
     HOLDS_PAGE_MAX,
+    KEY_TTL_MS_MAX,
     LIST_PAGE_MAX,
     READ_ROWS_PER_GROUP_REQUEST_MAX,
     SESSION_ID_BYTES,
@@ -44,6 +45,7 @@ from holdfast.protocol.session_notes import AS_PART, PartView
 
 from .account import TRIED
 from .base import ReadBudget
+from .keys import shown_deadline
 from .lock_table import LockTable
 from .ranking import ranked_page
 from .responses import ASK_AGAIN
@@ -167,11 +169,15 @@ class Inspection:
         lease, clock = hold.lease, self._lock_table.clock
         leaving, ends = _end_of(hold)
         caller, _, process = hold.caller.partition(PROCESS_MARK)
-        return HolderView(
+        view = HolderView(
             hold.token, hold.mode, hold.permits, lease.client.number, lease.number, lease.session,
             hold.metadata or lease.metadata, clock - hold.since, ends - clock, WHY[hold.why], leaving, hold.count,
             isinstance(hold, DelegatedHold), caller, bool(hold.order), process,
         )  # fmt: skip
+        if hold.key_type:
+            view.key_type, view.deadline = hold.key_type, shown_deadline(hold)
+            view.remaining_ms = min(view.remaining_ms, KEY_TTL_MS_MAX)
+        return view
 
     def _waiters(self, tenant: Tenant, slot: int, name: str, budget: ReadBudget) -> list[WaiterView]:
         lock = self._lock_table.find(tenant, slot, name)

@@ -172,9 +172,9 @@ class LeaseTable(RowTable):
     def lose(self, hold: Hold, reason: int, text: str = "") -> None:
         """Notify a holder that its hold has ended or is being revoked.
 
-        Negative cache entries get no notification, because they expire within a second.
+        Negative cache entries get no notification, because they expire within a second. Keys have no client.
         """
-        if hold.mode == CACHE:
+        if hold.mode == CACHE or hold.key_type:
             return
         lease = hold.lease
         self.touch_lease(lease)

@@ -27,6 +27,7 @@ from .responses import (
     ASK_AGAIN,
     CHANGED,
     DONE,
+    HELD_BY_KEY,
     NOT_HELD,
     OK,
     being_revoked,
@@ -212,6 +213,8 @@ class Leases:
             lock_table.release_dead(hold)
             return NOT_HELD
         lease = hold.lease
+        if hold.key_type:
+            return HELD_BY_KEY
         if hold.mode == CACHE:
             return invalid("a cached 'not held' is neither extended nor handed over")
         if isinstance(hold, DelegatedHold) and hold.revocation is None:
@@ -260,6 +263,8 @@ class Leases:
         hold = None if lock is None else lock.hold_of(token)
         if hold is None or hold.mode == CACHE or lock_table.is_over(hold):
             return NOT_HELD
+        if hold.key_type:
+            return HELD_BY_KEY
         if hold.revocation is not None or hold.lease.revoked:
             return NOT_HELD
         if isinstance(hold, DelegatedHold):

@@ -385,7 +385,8 @@ class LockTable(LeaseTable):
         self.show(hold.lock)
         self.lose(hold, reason, text)
         hold.revocation = Revocation(reason, until or hold.lease.deadline, text)
-        hold.lock.tenant.timers.add(hold, hold.revocation.until)
+        if not hold.key_type:
+            hold.lock.tenant.timers.add(hold, hold.revocation.until)
         if hold.request:
             self._remember_request(hold)
 

@@ -123,7 +123,7 @@ class Marks:
 
     def _living_hold(self, lock: Lock, token: int) -> Hold | None:
         hold = lock.hold_of(token)
-        return None if hold is None or hold.mode == CACHE or self._lock_table.is_over(hold) else hold
+        return None if hold is None or hold.mode == CACHE or hold.key_type or self._lock_table.is_over(hold) else hold
 
     def unmark(self, client: Client, slot: int, name: str) -> Answer:
         lock = self._lock_table.find(client.tenant, slot, name)

@@ -11,9 +11,18 @@ from typing import Annotated, Final, Literal
 
 from msgspec import Meta, Struct
 
-from holdfast.protocol.frames import MarkKind, decoder
+from holdfast.protocol.frames import MarkKind, Reason, decoder
 from holdfast.protocol.levels import STAMP_MAX
-from holdfast.protocol.limits import MARK_TTL_MS_MAX, MOVE_PAUSE_MS_MAX, MOVE_SLOTS_MAX, REQUEST_ID_MS, SLOTS, TOKEN_MAX
+from holdfast.protocol.limits import (
+    MARK_TTL_MS_MAX,
+    METADATA_BYTES_MAX,
+    MOVE_PAUSE_MS_MAX,
+    MOVE_SLOTS_MAX,
+    REQUEST_ID_MS,
+    SLOTS,
+    TOKEN_MAX,
+)
+from holdfast.protocol.redis_keys import FOREVER, KeyType
 
 MoveNumber = Annotated[int, Meta(ge=1, lt=1 << 62)]
 TenantNumber = Annotated[int, Meta(ge=1)]
@@ -59,7 +68,23 @@ class MovedRequest(_Tagged, frozen=True, tag=2):
     status: Annotated[int, Meta(ge=0, le=255)] | None
 
 
-MovedRow = MovedCounter | MovedMark | MovedRequest
+class MovedKey(_Tagged, frozen=True, tag=3):
+    """The key of a Redis client."""
+
+    tenant: TenantNumber
+    slot: Slot
+    name: str
+    key_type: Annotated[int, Meta(ge=int(KeyType.STRING), le=int(KeyType.SORTED_SET))]
+    value: Annotated[bytes, Meta(max_length=METADATA_BYTES_MAX)]
+    token: Annotated[int, Meta(ge=1, le=TOKEN_MAX)]
+    remaining_ms: Annotated[int, Meta(ge=1, le=FOREVER)]
+    held_ms: Annotated[int, Meta(ge=0)]
+    caller: str
+    revocation: tuple[Annotated[int, Meta(ge=1, le=int(max(Reason)))], str] | None
+    """The reason and text with which the key was revoked."""
+
+
+MovedRow = MovedCounter | MovedMark | MovedRequest | MovedKey
 
 
 class PauseSlots(_Tagged, frozen=True, tag="pause"):

@@ -1,6 +1,6 @@
 """MOVE: the steps in which a group gives up slots or takes them (``docs/internals/locks.md``, Moving slots).
 
-Leases never move. A slot leaves only while it is quiet, so its marks and request ids are all that it has.
+Clients' leases never move. A slot leaves only while it is quiet, so it has nothing but marks, keys and request ids.
 """
 
 from __future__ import annotations
@@ -17,12 +17,14 @@ from holdfast.protocol.frames import UNREADABLE, Status, encode
 from holdfast.protocol.levels import STAMP_MAX, TOKENS_PER_SECOND_BITS
 
 from .backlog import Backlog
+from .keys import Keys
 from .lock_table import LockTable
 from .move_records import (
     EndOldClaims,
     ExportSlots,
     ImportSlots,
     MovedCounter,
+    MovedKey,
     MovedMark,
     MovedRequest,
     MovedRow,
@@ -49,6 +51,7 @@ class Moves:
     def __init__(self, lock_table: LockTable, backlog: Backlog) -> None:
         self._lock_table = lock_table
         self._backlog = backlog
+        self._keys = Keys(lock_table)
 
     def apply(self, payload: bytes) -> Status:
         """Apply an encoded step. Return ``STALE`` if it is ignored because it is late or repeated."""
@@ -114,7 +117,7 @@ class Moves:
         tables = lock_table.tables[slot].values()
         if (names := sum(map(len, tables))) > room:
             return names
-        rows = sum(len(lock.marks or ()) or 1 for table in tables for lock in table.values())
+        rows = sum(len(lock.marks or ()) + (lock.key is not None) or 1 for table in tables for lock in table.values())
         requests = lock_table.request_index.get(slot, {}).values()
         live = sum(not past.has_expired(lock_table.clock) for past in requests)
         return rows + live // limits.MOVE_REQUEST_IDS_PER_ROW
@@ -136,6 +139,9 @@ class Moves:
         }
 
     def _pins(self, lock: Lock) -> bool:
+        key = lock.key
+        if key is not None and lock.queue is None:
+            return self._lock_table.is_over(key)  # A live key moves with its slot.
         return not self._lock_table.is_free(lock)
 
     # PAUSE.
@@ -200,20 +206,22 @@ class Moves:
         room = bytes_left = room - len(encode(counters))
         slots: list[int] = []
         marks: list[tuple[int, MovedMark]] = []
+        keys: list[MovedKey] = []
         requests: list[MovedRequest] = []
         for slot in quiet:
-            its_marks, its_requests = self._marks(slot), self._requests(slot)
-            size = len(encode([*(row for _, row in its_marks), *its_requests]))
+            its_marks, its_keys, its_requests = self._marks(slot), self._keys_in(slot), self._requests(slot)
+            size = len(encode([*(row for _, row in its_marks), *its_keys, *its_requests]))
             if size > bytes_left:
                 stayed[slot] = "too_large" if size > room else "no_room"
                 continue
             bytes_left -= size
             slots.append(slot)
             marks += its_marks
+            keys += its_keys
             requests += its_requests
         marks.sort(key=lambda each: (each[1].tenant, each[0]))
         requests.sort(key=lambda row: (-row.age_ms, row.tenant, row.key))
-        rows = (*counters, *(row for _, row in marks), *requests)
+        rows = (*counters, *(row for _, row in marks), *keys, *requests)
         return replace(empty, slots=tuple(slots), rows=rows) if slots else empty
 
     def _stamp(self) -> int:
@@ -243,6 +251,10 @@ class Moves:
             if not 0 < mark.until <= clock and not lock.tenant.is_gone
         ]
 
+    def _keys_in(self, slot: int) -> list[MovedKey]:
+        keys = (lock.key for lock in self._locks(slot) if not lock.tenant.is_gone)
+        return [self._keys.exported(key) for key in keys if key is not None]
+
     def _requests(self, slot: int) -> list[MovedRequest]:
         lock_table, clock = self._lock_table, self._lock_table.clock
         return [
@@ -254,9 +266,11 @@ class Moves:
     def _give_up(self, slot: int) -> None:
         lock_table = self._lock_table
         lock_table.set_owned(slot, is_owned=False)
-        # The marks live on in the target, so watchers must not see them disappear.
+        # The marks and keys live on in the target, so watchers must not see them disappear.
         observer, lock_table.observer = lock_table.observer, None
         for lock in list(self._locks(slot)):
+            if lock.key is not None:
+                self._keys.give_up(lock.key)
             for mark in list((lock.marks or {}).values()):
                 lock_table.remove_mark(mark)
         lock_table.observer = observer
@@ -264,7 +278,7 @@ class Moves:
             lock_table.tenants[number].request_ids.remove(key)
 
     def _shift_shares(self, held: dict[int, int], sign: int) -> None:
-        """Change the tenants' shares by the quota of the moved marks, until the meta group sends new shares."""
+        """Change the tenants' shares by the quota of the moved rows, until the meta group sends new shares."""
         for number, count in held.items():
             tenant = self._lock_table.tenants[number]
             if tenant.version and not tenant.is_gone:  # Without a version there is no share that a snapshot would keep.
@@ -295,10 +309,13 @@ class Moves:
         """Return whether the step can be an export of another group."""
         slots = set(step.slots)
         marks = [row for row in step.rows if isinstance(row, MovedMark)]
+        keys = [row for row in step.rows if isinstance(row, MovedKey)]
         return (
             not any(self._lock_table.owned[slot] for slot in slots)
             and all(isinstance(row, MovedCounter) or row.slot in slots for row in step.rows)
             and not any(wrong_name(row.name) for row in marks)
+            and not any(wrong_name(row.name) for row in keys)
+            and len({(row.tenant, row.name) for row in keys}) == len(keys)
             and len({(row.tenant, row.name, row.kind) for row in marks}) == len(marks)
         )
 
@@ -321,6 +338,8 @@ class Moves:
             tenant.request_ids.add(
                 PastRequest(row.key, when, row.is_steal, row.has_robbed, row.token, row.status, row.slot)
             )
+        elif isinstance(row, MovedKey):
+            self._keys.take(tenant, row)
         else:
             lock = lock_table.row(tenant, row.slot, row.name)
             lock_table.add_mark(Mark(lock, row.kind, row.value, row.remaining_ms and clock + row.remaining_ms))
@@ -351,4 +370,4 @@ class Moves:
 
 def _held_by_tenant(rows: Iterable[MovedRow]) -> dict[int, int]:
     """Return the quota of held locks that the rows use."""
-    return dict(sorted(Counter(row.tenant for row in rows if isinstance(row, MovedMark)).items()))
+    return dict(sorted(Counter(row.tenant for row in rows if isinstance(row, MovedMark | MovedKey)).items()))

@@ -22,6 +22,8 @@ from .responses import (
     ASK_AGAIN,
     CANCELLED,
     DONE,
+    HELD_BY_KEY,
+    NEVER_ENDS,
     NOT_HELD,
     OK,
     QUEUED,
@@ -73,7 +75,12 @@ class Release:
             # silent.
             lock_table.recall(hold)
             return ASK_AGAIN
-        if on_behalf == FOR_OTHER:
+        if hold.key_type:
+            # A Redis client receives no events, so it relies on its key until the deadline, whoever asks.
+            if lock.is_held_forever:
+                return NEVER_ENDS
+            until = hold.lease.deadline
+        elif on_behalf == FOR_OTHER:
             until = hold.lease.deadline if hold.flags & SDK_HELD else 0
         else:
             until = 0 if on_behalf == BY_HOLDER else _relied_on_until(hold, client)
@@ -115,6 +122,8 @@ class Release:
         if delegated is not None:
             lock_table.recall(delegated)
             return ASK_AGAIN
+        if lock.is_held_forever and not options.now:
+            return NEVER_ENDS
         take = lock_table.break_now if options.now else lock_table.revoke
         for hold in victims:
             take(hold, Reason.FORCED, options.reason)
@@ -152,6 +161,8 @@ class Release:
         if lock_table.is_over(hold):
             lock_table.release_dead(hold)
             return NOT_HELD
+        if hold.key_type:
+            return HELD_BY_KEY
         if hold.revocation is not None:
             return being_revoked(hold.revocation, lock_table.clock)
         if isinstance(hold, DelegatedHold):

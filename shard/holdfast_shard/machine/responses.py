@@ -38,6 +38,10 @@ CANCELLED: Final[Answer] = (int(Status.CANCELLED), 0, 0, None)
 ASK_AGAIN: Final[Answer] = (int(Status.MOVED), 0, 0, None)
 """The response that makes a client resend the operation, for example while a delegated hold is being recalled. Its
 status is MOVED, which every SDK release retries."""
+HELD_BY_KEY: Final[Answer] = (int(Status.INVALID), 0, 0, "a Redis client's key holds it: change it with Redis commands")
+_NO_TTL: Final = "a Redis client's key without a TTL holds it: delete the key, or break it with 'now'"
+NEVER_ENDS: Final[Answer] = (int(Status.INVALID), 0, 0, _NO_TTL)
+"""The response to an attempt to revoke a key that has no deadline at which the revocation could end it."""
 
 
 def refused(status: Status, detail: object = None) -> Answer:

@@ -52,9 +52,13 @@ TOLD: Final = 2
 """The bit in ``Hold.flags`` that is set once the hold has been returned to a retry of its request. After that, no
 attempt of the request can cancel the hold.
 
-The other bit is ``SDK_HELD`` (``holdfast.protocol.frames``): a lock object in the hold's client relies on the hold.
+The lowest bit is ``SDK_HELD`` (``holdfast.protocol.frames``): a lock object in the hold's client relies on the hold.
 Other clients cannot free such a hold until that client releases it or its deadline passes.
 """
+KEY_SHIFT: Final = 2
+"""The position in ``Hold.flags`` of the ``KeyType`` of a Redis client's key."""
+KEY_OWNER: Final = 0
+"""The client number of the leases of keys. No registered client has it."""
 
 
 class Tenant(Timed):
@@ -65,10 +69,10 @@ class Tenant(Timed):
     """
 
     __slots__ = (
-        "account", "awaited", "clients", "crowd_steps", "delegated", "held", "held_max", "is_strained", "last_client",
-        "last_order", "last_token", "metadata_max", "number", "offered", "offers", "pools", "refused", "request_ids",
-        "seen", "sessions", "sessions_max", "timers", "tree", "ttl_max", "version", "waiters", "waiters_max",
-        "waiters_per_lock", "wanted", "work",
+        "_key_owner", "account", "awaited", "clients", "crowd_steps", "delegated", "held", "held_max", "is_strained",
+        "last_client", "last_order", "last_token", "metadata_max", "number", "offered", "offers", "pools", "refused",
+        "request_ids", "seen", "sessions", "sessions_max", "timers", "tree", "ttl_max", "version", "waiters",
+        "waiters_max", "waiters_per_lock", "wanted", "work",
     )  # fmt: skip
 
     def __init__(
@@ -92,8 +96,9 @@ class Tenant(Timed):
         self.delegated: dict[DelegatedHold, None] = {}
         """The delegated holds that have not been recalled, in token order."""
         self.clients = 0
-        """The number of registered clients. When it is 0, the tenant can have nothing left but marks and imported
-        request ids, because a client is kept until after its holds and their lock delays have ended."""
+        """The number of registered clients. When it is 0, the tenant can have nothing left but marks, keys and
+        imported request ids, because a client is kept until after its holds and their lock delays have ended."""
+        self._key_owner: Client | None = None
         self.seen = 0
         """For a deleted tenant, the time of its deletion or the last time that it had clients."""
         self.bucket = None
@@ -111,7 +116,7 @@ class Tenant(Timed):
         self.account = Account()
         self.request_ids = RequestIds(number, {} if request_index is None else request_index)
         self.last_order = 0
-        """The counter that numbers tree locks, waiting claims and free offers in arrival order."""
+        """The counter that numbers tree locks, waiting claims, free offers and the leases of keys in arrival order."""
         # The remaining fields are indexes derived from the rows.
         self.tree = Tree()
         self.offers: dict[int, Mark] = {}
@@ -126,6 +131,12 @@ class Tenant(Timed):
         because a dict would be several times the size of the name."""
         self.awaited: dict[Lock, None] = {}
         """The rows that have waiters."""
+
+    def key_owner(self) -> Client:
+        """Return the client that has the leases of the tenant's keys. It is not registered and has no other state."""
+        if self._key_owner is None:
+            self._key_owner = Client(KEY_OWNER, self, 0)
+        return self._key_owner
 
     def pools_wanting(self, name: str) -> list[Lock]:
         found = self.wanted.get(name)
@@ -455,6 +466,17 @@ class Lock(Timed):
         return [] if held is None else [held]
 
     @property
+    def key(self) -> Hold | None:
+        """The key of a Redis client that holds the name, if any."""
+        hold = None if self.held is None else self.holders[0]
+        return hold if hold is not None and hold.key_type else None
+
+    @property
+    def is_held_forever(self) -> bool:
+        key = self.key
+        return key is not None and key.lease.deadline == NEVER
+
+    @property
     def crowd(self) -> int:
         """The total number of holders and waiters."""
         return len(self.holders) + (0 if self.queue is None else len(self.queue))
@@ -609,7 +631,7 @@ class Hold(Timed):
         self.request = b""
         """The caller's request id, which lets a retry through another client find this hold."""
         self.flags = 0
-        """A combination of the bits ``SDK_HELD`` and ``TOLD`` (level 2 and later)."""
+        """A combination of the bits ``SDK_HELD`` and ``TOLD`` (level 2 and later), or the type of a key."""
         self.why = FREE
         self.counted = mode != CACHE
         """Whether the hold needs its own unit of quota. A hold obtained by claiming an offer shares that offer's unit
@@ -622,13 +644,20 @@ class Hold(Timed):
         """A pair for an ``SDK_HELD`` hold that a client other than its owner renews (level 3 and later). The first
         value is the renewing client's number. The second is the last deadline that was sent to any other client."""
         self.bucket = None
-        """The hold's timer bucket. Only a revoked hold has a timer."""
+        """The hold's timer bucket. Only a revoked hold has a timer, unless it is a key, which ends with its lease."""
+
+    @property
+    def key_type(self) -> int:
+        """The ``KeyType`` if the hold is the key of a Redis client, otherwise 0."""
+        return self.flags >> KEY_SHIFT
 
     @property
     def uses_quota(self) -> bool:
         """Whether the hold counts in ``Tenant.held``. It no longer counts once the hold or its lease is flagged as
         ended."""
-        return self.counted and not self.lease.dead and (self.revocation is None or self.bucket is not None)
+        if not self.counted or self.lease.dead:
+            return False
+        return self.revocation is None or self.bucket is not None or self.key_type != 0
 
     def due_key(self) -> Key:
         until = self.revocation.until if self.revocation is not None else 0

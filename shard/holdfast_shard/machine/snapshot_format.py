@@ -183,6 +183,8 @@ class HoldRow(Row):
     caller: str = ""
     order: int = 0
     counted: bool = True
+    # For the key of a Redis client, from level 5 on:
+    key_type: int = 0
 
 
 class WaiterRow(Row):

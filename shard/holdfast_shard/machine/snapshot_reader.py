@@ -17,6 +17,8 @@ from .request_ids import PastRequest
 from .rows import (
     CACHE,
     EXCLUSIVE,
+    KEY_OWNER,
+    KEY_SHIFT,
     POOLS,
     TOLD,
     Client,
@@ -216,6 +218,8 @@ class _Import:
             self._lock_table.put_session(lease)
 
     def _client_of(self, tenant: int, number: int) -> Client:
+        if number == KEY_OWNER:
+            return self._lock_table.tenants[tenant].key_owner()
         client = self._lock_table.client(tenant, number)
         if client is None:
             raise ValueError(f"the snapshot refers to client {number} of tenant {tenant}, but has no row for it")
@@ -276,7 +280,7 @@ class _Import:
         if hold.mode != CACHE:
             hold.counted = row.counted
             lock.tenant.account.holding += 1
-        hold.flags = (SDK_HELD if row.sdk_held else 0) | (TOLD if row.told else 0)
+        hold.flags = (SDK_HELD if row.sdk_held else 0) | (TOLD if row.told else 0) | row.key_type << KEY_SHIFT
         if row.origin is not None and isinstance(lease, Session):
             self._lock_table.note_origin(lease, hold, row.origin)
         lock.add(hold)
@@ -284,7 +288,8 @@ class _Import:
         lease.attach(hold)
         if row.revocation is not None:
             hold.revocation = Revocation(*row.revocation)
-            if (lock.tenant.number, lease.client.number, hold.token, 0) not in self._unfreed_keys:
+            is_unfreed = (lock.tenant.number, lease.client.number, hold.token, 0) in self._unfreed_keys
+            if not is_unfreed and not hold.key_type:
                 lock.tenant.timers.add(hold, hold.revocation.until)
         if hold.uses_quota:
             lock.tenant.held += 1

@@ -345,7 +345,8 @@ def _hold_row(hold: Hold, level: int) -> _Fields:
     row = (*row, bool(hold.flags & SDK_HELD), bool(hold.flags & TOLD), origin)
     if level >= COORDINATING:
         delegation = (hold.last_token, hold.answer_until) if isinstance(hold, DelegatedHold) else (0, 0)
-        return (*row, *delegation, hold.kept, hold.caller, hold.order, hold.counted)
+        row = (*row, *delegation, hold.kept, hold.caller, hold.order, hold.counted)
+        return (*row, hold.key_type) if hold.key_type else row
     if isinstance(hold, DelegatedHold):
         return (*row, hold.last_token, hold.answer_until)
     return (*row, 0, 0, hold.kept) if hold.kept is not None else row

@@ -104,6 +104,7 @@ def check_rows(machine: LockMachine) -> None:
         locks = rows.get(number, [])
         assert set(tenant_row.awaited) == {lock for lock in locks if lock.queue}
         assert tenant_row.account.holding == sum(hold.mode != Mode.CACHE for lock in locks for hold in lock.holders)
+        _check_keys(tenant_row, [lock.key for lock in locks if lock.key is not None])
         _check_claims(lock_table, tenant_row, locks)
         _check_tree(lock_table, tenant_row, [lock for lock in locks if lock.slot != POOLS])
     clients: dict[int, int] = {}
@@ -135,6 +136,14 @@ def _check_moves(machine: LockMachine) -> None:
     assert lock_table.request_index == index
     assert all(map(machine.owns, index)), "a slot leaves with its request ids"
     assert all(machine.knows(*client) for client in lock_table.moves.old_claimers)
+
+
+def _check_keys(tenant: Tenant, keys: list[Hold]) -> None:
+    assert tenant.key_owner().leases == {key.lease.number: key.lease for key in keys}
+    for key in keys:
+        assert key.lease.number <= tenant.last_order
+        assert (key.lease.bucket is None) == bool(key.lease.dead)
+        assert key.revocation is None or key.revocation.until == key.lease.deadline, "a key ends with its lease"
 
 
 def _check_session(session: Session) -> None:

@@ -25,11 +25,13 @@ from holdfast.protocol.frames import (
 from holdfast.protocol.levels import CLIENTS_PER_SECOND_BITS, COORDINATING, HARDENED, STAMP_MIN, TOKENS_PER_SECOND_BITS
 from holdfast.protocol.messages import WatchRequest
 from holdfast.protocol.names import slot_of
+from holdfast.protocol.redis_keys import FOREVER, KeyType, KeyView
 from holdfast_shard.machine import Control, LockMachine, build_entry
 from holdfast_shard.machine.move_records import (
     EndOldClaims,
     ExportSlots,
     ImportSlots,
+    MovedKey,
     MovedMark,
     MoveResult,
     PauseSlots,
@@ -40,6 +42,7 @@ from holdfast_shard.node.requests import internal_request
 from holdfast_shard.node.watches import Watches
 from tests.shard.machine import invariants
 from tests.shard.machine.driver import GENESIS, PLENTY, Client, Cluster, Op, frame, section
+from tests.shard.machine.key_driver import create, delete, state, update
 
 NAME = "{t}/a"
 SLOT = slot_of(1, NAME)
@@ -230,6 +233,8 @@ def test_copy_of_an_operation_that_got_moved_is_never_carried_out(a, b, is_pause
         ImportSlots(1, (), (MovedMark(1, SLOT, NAME, 0, 0, 0),)),
         ImportSlots(1, (SLOT,), (MovedMark(1, SLOT, "", 0, 0, 0),)),
         ImportSlots(1, (SLOT,), (MovedMark(1, SLOT, NAME, 0, 0, 0),) * 2),
+        ImportSlots(1, (SLOT,), (MovedKey(1, SLOT, NAME, 1, b"", 1, 1, 0, "", None),) * 2),
+        ImportSlots(1, (SLOT,), (MovedKey(1, SLOT, "", 1, b"", 1, 1, 0, "", None),)),
     ],
 )
 def test_malformed_step_changes_nothing(step) -> None:
@@ -485,3 +490,40 @@ def test_old_claims_are_cancelled_once_after_a_move_that_overrides_them(a, monke
     assert [(event.client, event.reason) for event in a.events] == [(a.two.number, Reason.CANCELLED)] * 150
     assert a.machine.usage_of(1)[1] == 2
     invariants.check_rows(a.machine)
+
+
+# The keys of Redis clients.
+
+
+def test_keys_move_with_their_value_token_revocation_quota_and_remaining_time(a, b) -> None:
+    forever = create(a.one, NAME, b"x", FOREVER, key_type=KeyType.SORTED_SET).token
+    timed = create(a.one, "{t}/b", ttl=5000).token
+    create(a.one, "{t}/c", ttl=3000)
+    a.one.op(Kind.FORCE, "{t}/c")
+    a.pass_time(1000)
+    b.pass_time(70_000)
+    a.step(PauseSlots(1, (SLOT,), 250))
+    assert (a.machine.move_status().busy, a.two.acquire("{t}/d").status) == (0, Status.MOVED)
+    move(a, b)
+    assert create(a.one, "{t}/d").status == delete(a.one, NAME).status == Status.MOVED
+    assert (a.machine.usage_of(1)[0], b.machine.usage_of(1)[0], b.machine.share_of(1)[0]) == (0, 3, PLENTY + 3)
+    assert a.one.look(Kind.HISTORY, NAME).detail == []
+    assert state(b.one, NAME) == KeyView(KeyType.SORTED_SET, b"x", FOREVER, FOREVER, forever)
+    assert state(b.one, "{t}/b") == KeyView(KeyType.STRING, b"v", 4000, 74_000, timed)
+    assert state(b.one, "{t}/c") == KeyView(KeyType.FOREIGN, b"", 2000)
+    assert update(b.one, "{t}/b", ttl=2000, was=b"v").token == timed
+    b.pass_time(2000)
+    assert create(b.one, "{t}/b").token > timed
+    assert create(b.one, "{t}/c").status == Status.OK
+
+
+def test_waiter_behind_a_key_pins_the_slot(a) -> None:
+    create(a.one, NAME)
+    a.two.acquire(NAME, wait=1000)
+    assert a.export().stayed == {SLOT: "pinned"}
+
+
+def test_keys_count_towards_the_size_of_a_move(a, monkeypatch) -> None:
+    monkeypatch.setattr(limits, "MOVE_BYTES_MAX", 1000)
+    create(a.one, NAME, bytes(1000))
+    assert a.export().stayed == {SLOT: "too_large"}
