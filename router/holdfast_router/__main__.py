@@ -72,6 +72,11 @@ async def _run(options: argparse.Namespace, tls: _Tls) -> None:
             if tls.clients is None:
                 require_plaintext(where, allowed=options.plaintext)
             await router.listen_grpc(*split_address(where, port_min=0), tls.clients)
+        if options.resp:
+            where = options.resp
+            if tls.clients is None:
+                require_plaintext(where, allowed=options.plaintext)
+            await router.listen_resp(*split_address(where, port_min=0), tls.clients)
     except (TlsUnusable, SettingError, AddressUnavailable):
         await router.close()
         raise
@@ -125,7 +130,7 @@ def main() -> int:
         return 0
     configure_logs(options.log_level)
     log_start(log, configuration)
-    prepare(log, fronts=1 + (options.http != "") + (options.grpc != ""))
+    prepare(log, fronts=1 + (options.http != "") + (options.grpc != "") + (options.resp != ""))
     try:
         host, port = split_address(options.listen, port_min=0)
         for at, front in enumerate(("http", "grpc"), start=1):

@@ -25,7 +25,7 @@ from holdfast.servers.connections import Acceptor
 from holdfast.servers.expiry import certificate_status
 from holdfast.servers.formation import FormationFile
 from holdfast.servers.telemetry.histogram import percentiles_ms
-from holdfast.servers.telemetry.metrics import Instruments
+from holdfast.servers.telemetry.metrics import Instruments, single
 
 from .admin.audit import Auditor
 from .admission.limiter import LocalLimiter, RateLimiter, SharedLimiter
@@ -47,6 +47,7 @@ from .meta.upgrade import Upgrade
 from .metrics import Metrics
 from .operations import Operations
 from .peers import Peers
+from .resp.server import RespServer
 from .sdk.connection import ClientConnection
 from .sdk.listener import ALONE, ClientListener, Routes
 from .sdk.quota_limits import add_held_limits
@@ -123,6 +124,7 @@ class Router:
         self.http: HttpServer | None = None
         self._instruments: Instruments | None = None
         self.grpc: GrpcServer | None = None
+        self.resp: RespServer | None = None
         self._alone = False
         self._alone_timer: asyncio.TimerHandle | None = None
         self._groups = Groups(self.limiter.looked)
@@ -207,6 +209,11 @@ class Router:
         ).instruments
         instruments.counter("tenant.deadlocks", partial(self._observe, self.deadlocks.detected), DETECTED_TEXT)
         instruments.gauge("tenant.deadlocks.current", partial(self._observe, self.deadlocks.current), CURRENT_TEXT)
+        instruments.gauge(
+            "resp.connections",
+            single(lambda: len(self.resp.connections) if self.resp is not None else 0),
+            "Open connections of Redis clients",
+        )
         durations, counts = self.tracer.durations, self.tracer.counts
         instruments.histogram(
             "tenant.request_seconds",
@@ -311,6 +318,13 @@ class Router:
         self.grpc = GrpcServer(self.operations, self.directory, lambda: self.ready, self.tracer)
         await self.grpc.listen(host, port, tls)
 
+    async def listen_resp(self, host: str, port: int, tls: Certificates | None) -> None:
+        """Open the port for Redis clients. Raise ``OSError`` if the port is in use."""
+        self._certificates.add(tls)
+        self.resp = RespServer(self.operations, self.tracer, tls)
+        self.directory.on_gone(self.resp.key_gone)
+        await self.resp.listen(host, port)
+
     def heed_signals(self) -> None:
         """Make SIGTERM and SIGINT stop :meth:`serve`. Call this before announcing the router's address."""
         for number in (signal.SIGTERM, signal.SIGINT):
@@ -326,8 +340,7 @@ class Router:
     async def close(self) -> None:
         if self._acceptor is not None:
             self._acceptor.close()
-        if self.http is not None:
-            await self.http.finish()
+        await asyncio.gather(*(server.finish() for server in (self.http, self.resp) if server is not None))
         if self.grpc is not None:
             await self.grpc.close()
         if self.http is not None:
@@ -474,13 +487,11 @@ def _redis(url: str, cluster: str, local: LocalLimiter) -> SharedLimiter:
 
 
 def listening_line(router: Router) -> dict[str, object]:
-    http = {"http": router.http.address} if router.http is not None else {}
-    grpc = {"grpc": router.grpc.address} if router.grpc is not None else {}
+    servers = {"http": router.http, "grpc": router.grpc, "resp": router.resp}
     return {
         "event": "listening",
         "address": router.address,
-        **http,
-        **grpc,
+        **{name: server.address for name, server in servers.items() if server is not None},
         "pid": os.getpid(),
         "compiled": is_extension("holdfast_router.dispatch.group"),
     }

@@ -39,6 +39,7 @@ VARIABLES: Final = frozenset(
             "HOLDFAST_COMPILE",
             "HOLDFAST_REPLAY_AS_PYTHON",
             "HOLDFAST_PROCESS",
+            "HOLDFAST_RESP_URL",
             HELD_BY,
         ),
     }

@@ -65,8 +65,8 @@ def up(
     """Run a cluster of nodes and a router on this machine.
 
     Without CMD, the cluster runs until you press Ctrl-C. With CMD, it stops when CMD exits, and the exit code is that
-    of CMD. CMD receives HOLDFAST_URL, HOLDFAST_HTTP_URL, HOLDFAST_GRPC, HOLDFAST_API_KEY and HOLDFAST_OPERATOR_KEY in
-    its environment, and HOLDFAST_CA with --tls.
+    of CMD. CMD receives HOLDFAST_URL, HOLDFAST_HTTP_URL, HOLDFAST_GRPC, HOLDFAST_RESP_URL, HOLDFAST_API_KEY and
+    HOLDFAST_OPERATOR_KEY in its environment, and HOLDFAST_CA with --tls.
     """
     need_servers()
     shape = _shape(nodes, groups, replicas)
@@ -196,6 +196,7 @@ def _print_banner(cluster: LocalCluster, state: ClusterInfo, kept: Path | None) 
         f"  export HOLDFAST_URL={cluster.url}\n"
         f"  export HOLDFAST_HTTP_URL={cluster.http_url}  # HTTP and JSON; documented at /docs\n"
         f"  export HOLDFAST_GRPC={cluster.grpc_address}  # gRPC, package holdfast.v1 (docs/reference/grpc.md)\n"
+        f"  export HOLDFAST_RESP_URL={shlex.quote(cluster.resp_url)}  # for Redis clients\n"
         f"  export HOLDFAST_API_KEY={cluster.api_key}\n"
         + (f"  export {CA_VARIABLE}={shlex.quote(str(cluster.authority))}\n" if cluster.authority else "")
         + f"\nAs the operator:\n  export HOLDFAST_OPERATOR_KEY={cluster.operator_key}\n\n"

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import shutil
 import signal
+import socket
 import ssl
 import tempfile
 import time
@@ -72,6 +73,8 @@ class LocalCluster:
         self._http = join_address(host, port + 1 if port else 0)
         self.grpc_address = join_address(host, port + 2 if port else 0)
         """The address of the router's gRPC API. It is final once the router has started."""
+        self.resp_address = join_address(host, port + 3 if 0 < port <= 65535 - 3 else 0)
+        """The address of the router's port for Redis clients. It is final once the router has started."""
         self._guardian: Guardian | None = None
         self._nodes: dict[int, ServerProcess] = {}
         self._router: ServerProcess | None = None
@@ -91,6 +94,11 @@ class LocalCluster:
     def http_url(self) -> str:
         """The base URL of the router's HTTP API."""
         return f"{'https' if self._tls else 'http'}://{self._http}"
+
+    @property
+    def resp_url(self) -> str:
+        """The URL that Redis clients connect to. It contains :attr:`api_key`, so keep it out of logs."""
+        return f"{'rediss' if self._tls else 'redis'}://:{self.api_key}@{self.resp_address}/0"
 
     @property
     def address(self) -> tuple[str, int]:
@@ -123,7 +131,7 @@ class LocalCluster:
         trust = {CA_VARIABLE: str(self.authority)} if self._tls else {}
         fronts = {"HOLDFAST_URL": self.url, "HOLDFAST_HTTP_URL": self.http_url, "HOLDFAST_GRPC": self.grpc_address}
         keys = {"HOLDFAST_API_KEY": self.api_key, "HOLDFAST_OPERATOR_KEY": self.operator_key}
-        return {**fronts, **keys, **trust}
+        return {**fronts, "HOLDFAST_RESP_URL": self.resp_url, **keys, **trust}
 
     @property
     def authority(self) -> Path | None:
@@ -408,16 +416,18 @@ class LocalCluster:
     def _router_command(self) -> list[str]:
         arguments = ["holdfast_router", "--formation", str(self.formation), *self._tls_of("router")]
         arguments += [*(self._join_option() if self._formed().joined else ()), *self._exporting, *self._sampling]
-        fronts = ["--http", self._http, "--grpc", self.grpc_address]
+        fronts = ["--resp", self.resp_address, "--http", self._http, "--grpc", self.grpc_address]
         return [*arguments, *self.router_arguments(), *fronts, "--listen", join_address(self._host, self._port)]
 
     def _start_router(self, deadline: float) -> None:
+        if not _is_free(self.resp_address):
+            self.resp_address = join_address(self._host, 0)
         self._router = ServerProcess(ROUTER, self._router_command(), self._log(ROUTER), self.guardian)
         self._router.start()
         said = self._router.await_listening(deadline)
         # Record the actual ports, so that a restarted router listens where its clients expect it.
         self._port = split_address(said["address"])[1]
-        self._http, self.grpc_address = said["http"], said["grpc"]
+        self._http, self.grpc_address, self.resp_address = said["http"], said["grpc"], said["resp"]
         self._router.arguments = self._router_command()
 
     def _tls_of(self, name: str) -> list[str]:
@@ -439,6 +449,16 @@ class LocalCluster:
 
     def _log(self, name: str) -> Path:
         return self.directory / "logs" / f"{name}.log"
+
+
+def _is_free(address: str) -> bool:
+    """Return whether a server can listen on the address."""
+    try:
+        for family, *_, place in socket.getaddrinfo(*split_address(address, port_min=0), type=socket.SOCK_STREAM):
+            socket.create_server(place, family=family).close()
+    except (OSError, UnicodeError):
+        return False
+    return True
 
 
 def _listening(text: str) -> tuple[str, int]:

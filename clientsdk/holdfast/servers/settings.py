@@ -288,6 +288,10 @@ SETTINGS: Final = (
         "HOST:PORT", read=_optional_address, may_be_empty=True,
     ),
     Setting(
+        "resp", (ROUTER,), "address for Redis clients; off by default", "HOST:PORT", read=_optional_address, default="",
+        may_be_empty=True,
+    ),
+    Setting(
         "cors-origin", (ROUTER,), "web origin whose pages may call the HTTP API; repeatable", "ORIGIN",
         read=typed_origin, several=True, default=(),
     ),

@@ -29,8 +29,12 @@ from holdfast.errors import InvalidArgument
 from ._restart import LinkMaker, Restarter, real_links
 from .environment import variables
 
-OTHER_FRONTS: Final = {"HOLDFAST_HTTP_URL": "http://simulation.invalid", "HOLDFAST_GRPC": "simulation.invalid:8422"}
-"""Unresolvable addresses for the variables that HTTP and gRPC clients read."""
+OTHER_FRONTS: Final = {
+    "HOLDFAST_HTTP_URL": "http://simulation.invalid",
+    "HOLDFAST_GRPC": "simulation.invalid:8422",
+    "HOLDFAST_RESP_URL": "redis://simulation.invalid:8423/0",
+}
+"""Unresolvable addresses for the variables that HTTP, gRPC and Redis clients read."""
 
 
 @dataclass(frozen=True, eq=False)

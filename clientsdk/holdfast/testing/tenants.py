@@ -87,8 +87,9 @@ def fresh_tenant(cluster: LocalCluster, *, plan: str = "unlimited", **quotas: in
     admit()  # in case another scope is open
     key = _as_operator(cluster, create)
     scope = Scope(Confinement(parse_url(cluster.url), key, str(cluster.authority or "")))
+    environment = {name: value.replace(cluster.api_key, key) for name, value in cluster.environment.items()}
     try:
-        with isolation.entered(scope, {**cluster.environment, "HOLDFAST_API_KEY": key}):
+        with isolation.entered(scope, environment):
             admit()
             yield Tenant(name, cluster.url, cluster.http_url, cluster.grpc_address, key)
     finally:

@@ -44,7 +44,7 @@ class Shop:
         self.trusting = ssl.create_default_context(cafile=cluster.authority)
         addresses = [f"127.0.0.1:{port}" for port in free_ports(3)]
         arguments = cluster.router.arguments.copy()
-        arguments[-5::2] = addresses
+        arguments[-7::2] = ["", *addresses]
         self.second = ServerProcess("second router", arguments, cluster.directory / "second.log", cluster.guardian)
         self.start_second()
         stack.callback(self.second.kill)

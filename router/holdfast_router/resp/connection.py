@@ -1,0 +1,251 @@
+"""One connection of a Redis client: its pipeline of commands, its back pressure and its timeouts."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections import deque
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass
+from typing import Final, cast
+
+from holdfast.protocol.errors import HoldfastError
+from holdfast.protocol.limits import STALLED_S, UNFINISHED_S
+from holdfast.protocol.stream import notice_silence
+from holdfast.servers.connections import AddressLimit
+
+from .protocol import ANONYMOUS_BYTES_MAX, COMMAND_BYTES_MAX, Parser, ProtocolError, encode
+from .replies import Error, Reply
+from .session import Session, Work, error_reply
+
+PIPELINED_MAX: Final = 256
+PIPELINED_BYTES_MAX: Final = 256 << 10
+"""The number and total size of a connection's commands without a reply at which it starts no further ones."""
+UNREAD_BYTES_MAX: Final = 1 << 20
+"""The size of the replies that the client has not read at which the connection starts no further commands."""
+TURN_COMMANDS_MAX: Final = 32
+TURN_BYTES_MAX: Final = 8 << 10
+"""The number and total size of commands after which a connection lets the event loop serve others."""
+LOGIN_S: Final = 10.0
+"""The time within which a new connection must authenticate."""
+
+_FULL: Final = b"-ERR max number of clients reached\r\n"
+_UNKNOWN: Final = Error("UNKNOWN the router gave up on this command, which may or may not have taken effect")
+
+log = logging.getLogger("holdfast.router")
+
+
+@dataclass(slots=True)
+class _Pending:
+    """A command whose reply has not been written yet."""
+
+    size: int
+    protocol: int
+    reply: Reply = None
+    work: Work | None = None
+    task: asyncio.Task[Reply] | None = None
+
+
+class RespConnection(asyncio.Protocol):
+    """Runs commands concurrently, except those on the same key, and writes their replies in order.
+
+    A command without exactly one key waits for all earlier ones, and later ones wait for it. Commands that have arrived
+    still run after the client has hung up, because some clients do not wait for the reply to a release.
+    """
+
+    def __init__(
+        self,
+        session: Session,
+        run: Callable[[Work], Awaitable[Reply]],
+        address_limit: AddressLimit,
+        others: set[RespConnection],
+    ) -> None:
+        """Create the protocol. Once connected, it adds itself to ``others``."""
+        self.session = session
+        self._run = run
+        self._address_limit = address_limit
+        self._others = others
+        self._loop = asyncio.get_running_loop()
+        self._transport: asyncio.Transport
+        self._parser = Parser()
+        self._pending: deque[_Pending] = deque()
+        self._pending_bytes = 0
+        self._latest: dict[bytes | None, asyncio.Task[Reply]] = {}
+        """The task of the last pending command on each key, and under None that of a command without one key."""
+        self._timers: dict[str, asyncio.TimerHandle] = {}
+        self._refusal: Error | None = None
+        """The reply to all further commands, once the router has decided to close the connection."""
+        self._is_open = self._is_scheduled = self._is_input_over = self._is_paused = False
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self._transport = cast(asyncio.Transport, transport)
+        self.session.address = str((transport.get_extra_info("peername") or ("",))[0])
+        if not self._address_limit.enter(self.session.address):
+            self._transport.write(_FULL)
+            transport.close()
+            return
+        self._is_open = True
+        self._others.add(self)
+        notice_silence(transport)
+        self._transport.set_write_buffer_limits(UNREAD_BYTES_MAX)
+        self._set_timer("login", LOGIN_S)
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        if self._is_open:
+            self._is_open = False
+            for name in list(self._timers):
+                self._clear_timer(name)
+            self.eof_received()
+
+    def data_received(self, data: bytes) -> None:
+        if self._is_open and not self.session.has_quit:
+            self._parser.buffer += data
+            self._advance()
+
+    def eof_received(self) -> bool:
+        """Finish the commands that have arrived. Return True, because the client may still read, unless over TLS."""
+        self._is_input_over = True
+        self._advance()
+        return self._is_open and self._transport.get_extra_info("sslcontext") is None
+
+    def pause_writing(self) -> None:
+        self._set_timer("write", STALLED_S)
+
+    def resume_writing(self) -> None:
+        self._clear_timer("write")
+        self._schedule()
+
+    def _set_timer(self, name: str, seconds: float) -> None:
+        """Drop the connection after this time, unless the timer is cleared first. A running timer is not restarted."""
+        if self._is_open and name not in self._timers:
+            self._timers[name] = self._loop.call_later(seconds, self._transport.abort)
+
+    def _clear_timer(self, name: str) -> None:
+        if (timer := self._timers.pop(name, None)) is not None:
+            timer.cancel()
+
+    def _schedule(self) -> None:
+        if not self._is_scheduled:
+            self._is_scheduled = True
+            self._loop.call_soon(self._resume)
+
+    def _resume(self) -> None:
+        self._is_scheduled = False
+        self._advance()
+
+    def _advance(self, _: object = None) -> None:
+        """Write the replies that are ready, start the commands that have room, and close if nothing is left."""
+        try:
+            self._write_replies()
+            is_drained = not self._is_scheduled and self._start_commands()
+            if self._write_replies() and not is_drained:
+                self._schedule()
+        except Exception:
+            # A reply is missing now, and the client would take the next one for it.
+            log.exception("a request failed")
+            self.session.has_quit = is_drained = True
+            self._transport.abort()
+        is_ending = self._is_input_over or self._refusal is not None
+        if is_ending and None in self._latest and (work := self._pending[-1].work) is not None and work.blocks:
+            self._refusal = self._refusal or Error("TRYAGAIN the client has closed its side of the connection")
+            self._latest[None].cancel()
+        if not self._pending and (self.session.has_quit or (is_ending and is_drained)):
+            self._close()
+        elif self._is_open and not self._is_input_over and not self._transport.is_closing():
+            is_full = len(self._parser.buffer) > COMMAND_BYTES_MAX
+            if is_full != self._is_paused:
+                self._is_paused = is_full
+                (self._transport.pause_reading if is_full else self._transport.resume_reading)()
+
+    def _close(self) -> None:
+        if self._is_open:
+            self._set_timer("close", STALLED_S)
+            self._transport.close()
+        elif self in self._others:
+            self._others.remove(self)
+            self._address_limit.leave(self.session.address)
+
+    def _start_commands(self) -> bool:
+        """Start commands from the buffer, and return True if it has no complete command left."""
+        session, count, total = self.session, 0, 0
+        while count < TURN_COMMANDS_MAX and total < TURN_BYTES_MAX:
+            is_full = len(self._pending) >= PIPELINED_MAX or self._pending_bytes >= PIPELINED_BYTES_MAX
+            if is_full or None in self._latest or "write" in self._timers or session.has_quit:
+                return False
+            size = 0
+            try:
+                command = self._parser.take(ANONYMOUS_BYTES_MAX if session.caller is None else COMMAND_BYTES_MAX)
+                if command is None:
+                    if self._parser.is_in_command:
+                        self._set_timer("command", UNFINISHED_S)
+                    return True
+                arguments, size = command
+                if arguments:
+                    self._add(self._refusal or session.begin(arguments), size)
+            except ProtocolError as error:
+                session.has_quit = True
+                self._add(Error(f"ERR Protocol error: {error}"), size)
+            except (Error, HoldfastError) as error:
+                session.spoil_transaction()
+                self._add(error_reply(error), size)
+            count, total = count + 1, total + size
+            self._clear_timer("command")
+            if session.caller is not None:
+                self._clear_timer("login")
+        self._schedule()
+        return False
+
+    def _add(self, begun: Reply | Work, size: int) -> None:
+        pending = _Pending(size, self.session.protocol)
+        if isinstance(begun, Work):
+            earlier = [task for task in ([self._latest.get(begun.key)] if begun.key else self._latest.values()) if task]
+            pending.work, pending.task = begun, self._loop.create_task(self._run_after(earlier, begun))
+            pending.task.add_done_callback(self._advance)
+            self._latest[begun.key] = pending.task
+        else:
+            pending.reply = begun
+        self._pending.append(pending)
+        self._pending_bytes += size
+
+    async def _run_after(self, earlier: list[asyncio.Task[Reply]], work: Work) -> Reply:
+        if earlier:
+            await asyncio.wait(earlier)
+        return await self._run(work)
+
+    def _write_replies(self) -> bool:
+        """Write the replies that are ready, and return whether there were any."""
+        pieces = []
+        while self._pending and ((task := self._pending[0].task) is None or task.done()):
+            pending = self._pending.popleft()
+            self._pending_bytes -= pending.size
+            if task is not None and pending.work is not None:
+                pending.reply = self._outcome(task, pending.work)
+                if self._latest.get(pending.work.key) is task:
+                    del self._latest[pending.work.key]
+            pieces.append(encode(pending.reply, pending.protocol))
+        if pieces and self._is_open and not self._transport.is_closing():
+            self._transport.write(b"".join(pieces))
+        return bool(pieces)
+
+    def _outcome(self, task: asyncio.Task[Reply], work: Work) -> Reply:
+        if task.cancelled():
+            return self._refusal if work.blocks and self._refusal is not None else _UNKNOWN
+        if task.exception() is not None:
+            log.error("a request failed", exc_info=task.exception(), extra={"request": work.command})
+            return _UNKNOWN
+        return task.result()
+
+    @property
+    def tasks(self) -> list[asyncio.Task[Reply]]:
+        """The tasks of the commands that have no reply yet."""
+        return [pending.task for pending in self._pending if pending.task is not None]
+
+    def stop(self, refusal: Error) -> None:
+        """Reject all commands that have not started, and close the connection after the last reply."""
+        self._refusal = refusal
+        self._advance()
+
+    def cancel(self) -> None:
+        """Cancel the running commands, whose outcome is then unknown."""
+        for task in self.tasks:
+            task.cancel()

@@ -1,0 +1,109 @@
+"""The commands that are not a function of one key: those with several keys, listings, flushes and ``BLPOP``."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import re
+from collections.abc import Awaitable, Callable, Sequence
+from itertools import zip_longest
+from typing import Final
+
+from holdfast.protocol.errors import HoldfastError
+
+from ..operations import Caller
+from ..operations.keys import KeyOperations, error_text
+from .arguments import SYNTAX, integer, strtod
+from .names import key_of, lock_name, prefix_of, signalled_key
+from .patterns import matches
+from .replies import NIL_ARRAY, OK, Error, Refused, Reply
+
+KEYS_AT_ONCE: Final = 64
+"""The number of a command's keys that are processed concurrently."""
+MATCHED_AT_ONCE: Final = 64
+"""The number of names after which matching lets the event loop serve others."""
+_WILDCARD: Final = re.compile(rb"[*?[\\]")
+
+
+class Keyspace:
+    """One database of a tenant. Each method takes the caller and the arguments of its command."""
+
+    def __init__(self, operations: KeyOperations, database: int) -> None:
+        self._operations = operations
+        self._database = database
+
+    async def keys(self, caller: Caller, pattern: bytes) -> Reply:
+        return await self._matching(pattern, await self._operations.names(caller, self._prefix(pattern)))
+
+    async def scan(self, caller: Caller, cursor: bytes, *options: bytes) -> Reply:
+        if not cursor.isdigit() or len(cursor) > 20:
+            raise Error("ERR invalid cursor")
+        pattern, count = b"*", 10
+        for option, value in zip_longest(map(bytes.lower, options[::2]), options[1::2]):
+            if option == b"type":
+                raise Refused("ERR the option TYPE of SCAN is not supported")
+            if value is not None and option == b"match":
+                pattern = value
+            elif value is None or option != b"count" or (count := integer(value)) < 1:
+                raise Error(SYNTAX)
+        following, names = await self._operations.scan(caller, self._prefix(pattern), int(cursor), count)
+        return [b"%d" % following, await self._matching(pattern, names)]
+
+    def _prefix(self, pattern: bytes) -> str:
+        """Return the start that all matching lock names share, so that API keys with a prefix can list too."""
+        return prefix_of(self._database) + _WILDCARD.split(pattern, 1)[0].decode(errors="ignore")
+
+    async def _matching(self, pattern: bytes, names: list[str]) -> Reply:
+        found: list[Reply] = []
+        for at, name in enumerate(names, 1):
+            if (key := key_of(self._database, name)) is not None and matches(pattern, key):
+                found.append(key)
+            if at % MATCHED_AT_ONCE == 0:
+                await asyncio.sleep(0)
+        return found
+
+    async def flushdb(self, caller: Caller, *options: bytes) -> Reply:
+        _check_flush(options)
+        database = self._database
+        await self._operations.flush(caller, prefix_of(database), lambda name: key_of(database, name) is not None)
+        return OK
+
+    async def flushall(self, caller: Caller, *options: bytes) -> Reply:
+        _check_flush(options)
+        await self._operations.flush(caller, "", lambda _: True)
+        return OK
+
+    async def blpop(self, caller: Caller, *arguments: bytes) -> Reply:
+        """Wait until the lock of python-redis-lock is free whose signal list is the key."""
+        timeout_s, key = strtod(arguments[-1]), signalled_key(arguments[0])
+        if timeout_s is None or not math.isfinite(timeout_s):
+            raise Error("ERR timeout is not a float or out of range")
+        if timeout_s < 0:
+            raise Error("ERR timeout is negative")
+        if key is None or len(arguments) > 2:
+            raise Refused("ERR BLPOP is supported only for one key of the form lock-signal:NAME")
+        try:
+            async with asyncio.timeout(timeout_s or None):
+                await self._operations.wait_until_free(caller, lock_name(self._database, key))
+        except TimeoutError:
+            return NIL_ARRAY
+        return [arguments[0], b"1"]
+
+
+def _check_flush(options: Sequence[bytes]) -> None:
+    if [option.lower() for option in options] not in ([], [b"sync"], [b"async"]):
+        raise Error(SYNTAX)
+
+
+async def run_each(name: bytes, runs: list[Callable[[Caller], Awaitable[Reply]]], caller: Caller) -> Reply:
+    """Run MGET, EXISTS, DEL or UNLINK on each of its keys, and combine the replies. Stop after an error."""
+    replies: list[Reply] = []
+    for at in range(0, len(runs), KEYS_AT_ONCE):
+        ended = await asyncio.gather(*(run(caller) for run in runs[at : at + KEYS_AT_ONCE]), return_exceptions=True)
+        replies += [each for each in ended if not isinstance(each, BaseException)]
+        if errors := [each for each in ended if isinstance(each, BaseException)]:
+            error = min(errors, key=lambda each: getattr(each, "definite", True))
+            if isinstance(error, HoldfastError) and name in (b"del", b"unlink") and 1 in replies:
+                raise Refused(f"{error_text(error)} ({replies.count(1)} of the other keys were deleted)")
+            raise error
+    return [each[0] for each in replies if isinstance(each, list)] if name == b"mget" else replies.count(1)

@@ -1,0 +1,109 @@
+"""Accepts the connections of Redis clients, runs their work within the router's limits, and closes them at shutdown."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from typing import Final
+
+from holdfast.protocol.addresses import join_address
+from holdfast.protocol.errors import HoldfastError
+from holdfast.protocol.limits import CONNECTIONS_MAX, CONNECTIONS_PER_ADDRESS_MAX
+from holdfast.protocol.tls import Certificates
+from holdfast.servers.connections import Acceptor, AddressLimit
+from holdfast.servers.logs import LogThrottle
+
+from ..meta.directory import Gone
+from ..operations import Caller, Operations
+from ..operations.request_limits import CallLimit
+from ..traces.tracer import Tracer, log_answer
+from .connection import RespConnection
+from .replies import Error, Reply
+from .scripts import ScriptCache
+from .session import Session, Work, error_reply
+
+COMMANDS_MAX: Final = 16_384
+"""The maximum number of commands that run at once on all connections."""
+FAREWELL_S: Final = 1.0
+"""The time that running commands get to finish at shutdown."""
+_PRIORITY: Final = frozenset({"DEL", "UNLINK", "EXPIRE", "PEXPIRE", "EVAL", "EVALSHA", "EXEC"})
+"""The commands with which holders extend and release their locks. They may use the reserve of ``COMMANDS_MAX``."""
+
+log = logging.getLogger("holdfast.router")
+
+
+class RespServer:
+    """The router's listener for Redis clients. If ``tls`` is given, it supplies the certificate for each connection."""
+
+    def __init__(self, operations: Operations, tracer: Tracer, tls: Certificates | None = None) -> None:
+        self._operations = operations
+        self._tracer = tracer
+        self._scripts = ScriptCache()
+        self._address_limit = AddressLimit(CONNECTIONS_MAX, CONNECTIONS_PER_ADDRESS_MAX)
+        self._call_limit = CallLimit(COMMANDS_MAX, operations.count_overloaded)
+        self.connections: set[RespConnection] = set()
+        """The connections that are open or still have running commands."""
+        self._log_throttle = LogThrottle()
+        self._acceptor = Acceptor(
+            self.protocol, tls=(lambda: tls.listening) if tls is not None else None, on_failed=self._log_refused
+        )
+        self.address = ""
+
+    async def listen(self, host: str, port: int) -> None:
+        """Start listening. Raises ``OSError`` if the port is in use."""
+        self.address = join_address(*await self._acceptor.listen(host, port))
+
+    def protocol(self) -> RespConnection:
+        session = Session(self._operations, self._scripts)
+        return RespConnection(session, self._run, self._address_limit, self.connections)
+
+    def _log_refused(self, address: str, why: str) -> None:
+        if self._log_throttle.due(address):
+            log.warning("refused a caller", extra={"address": address, "why": why})
+
+    async def _run(self, work: Work) -> Reply:
+        """Run a command that needs the cluster, and return its reply or error."""
+        caller, status = work.caller, "UNKNOWN"
+        trace = self._tracer.begin_request(caller.tenant, "resp", "", "") if self._tracer.ratio else None
+        if trace is not None:
+            trace.root.name = work.command
+            trace.root.attributes |= {"db.operation.name": work.command, "client.address": caller.address}
+        try:
+            reply = await self._admitted(caller, work)
+            # Only the router's own codes are recorded, because a script can return any text as an error.
+            status = "OK" if not isinstance(reply, Error) else "ERR"
+        except (Error, HoldfastError) as error:
+            reply = error_reply(error)
+            status = "ERR" if isinstance(error, Error) else reply.text.partition(b" ")[0].decode()
+        finally:
+            if trace is not None:
+                self._tracer.end_request(trace, status, failed=status in ("TRYAGAIN", "UNKNOWN"))
+            if trace is not None or log.isEnabledFor(logging.DEBUG):
+                fields: dict[str, object] = {"tenant_id": caller.tenant, "latency_ms": round(caller.elapsed_ms(), 1)}
+                log_answer(trace, work.command, status, fields)
+        return reply
+
+    async def _admitted(self, caller: Caller, work: Work) -> Reply:
+        recent = self._operations.recent_callers.note("Redis", caller)
+        with recent, self._call_limit.of(caller.tenant, priority=work.command in _PRIORITY):
+            return await work.run(caller)
+
+    def key_gone(self, gone: Gone) -> None:
+        """Close the connections whose API keys have become invalid."""
+        for connection in list(self.connections):
+            caller = connection.session.caller
+            if caller is not None and (error := gone.get(caller.principal.key)) is not None:
+                self._log_refused(caller.address, str(error))
+                connection.stop(error_reply(error))
+                connection.cancel()
+
+    async def finish(self) -> None:
+        """Reject new commands, give the running ones ``FAREWELL_S`` to finish, and close all connections."""
+        self._acceptor.close()
+        for connection in list(self.connections):
+            connection.stop(Error("TRYAGAIN this router is stopping: try another one, or try again in a moment"))
+        if tasks := [task for connection in self.connections for task in connection.tasks]:
+            await asyncio.wait(tasks, timeout=FAREWELL_S)
+            for connection in self.connections:
+                connection.cancel()
+            await asyncio.wait(tasks)

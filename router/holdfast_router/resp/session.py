@@ -1,0 +1,306 @@
+"""The state of a Redis client's connection, the commands that change it, and transactions."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Awaitable, Callable, Sequence
+from dataclasses import dataclass
+from functools import partial
+from random import getrandbits
+from typing import Final
+
+from holdfast.protocol.errors import HoldfastError
+from holdfast.protocol.redact import without_secrets
+
+from ..operations import Caller, Operations
+from ..operations.key_state import Key, KeyState
+from ..operations.keys import error_text
+from .arguments import SYNTAX, integer, wrong_arity
+from .commands import Context, check
+from .keyspace import Keyspace, run_each
+from .lua import RUN_STEPS_MAX
+from .names import database_number, lock_name, prefix_of
+from .protocol import COMMAND_BYTES_MAX, ProtocolError, Verbatim
+from .replies import NIL_ARRAY, OK, Error, Refused, Reply, Status
+from .scripts import ScriptCache
+
+QUEUED_MAX: Final = 256
+"""The maximum number of commands in a transaction. Their arguments may have ``COMMAND_BYTES_MAX`` in total."""
+
+_VERSION: Final = b"7.0.0"
+_INFO: Final = {
+    b"Server": b"redis_version:%b\r\nredis_mode:standalone\r\narch_bits:64" % _VERSION,
+    b"Persistence": b"loading:0",
+    b"Replication": b"role:master",
+    b"Cluster": b"cluster_enabled:0",
+}
+_ARITIES: Final = {
+    b"auth": -2, b"hello": -1, b"quit": -1, b"client": -2, b"select": 2, b"ping": -1, b"echo": 2, b"info": -1,
+    b"multi": 1, b"exec": 1, b"discard": 1, b"watch": -2, b"unwatch": 1, b"eval": -3, b"evalsha": -3, b"script": -2,
+    b"keys": 2, b"scan": -2, b"flushdb": -1, b"flushall": -1, b"blpop": -3,
+}  # fmt: skip
+"""The commands that ``commands`` does not implement, or not alone, with their arities."""
+_SCRIPTING: Final = (b"eval", b"evalsha", b"script")
+_CONSTANT: Final = (b"ping", b"echo", b"info", b"unwatch")
+_KEYSPACE: Final = (b"keys", b"scan", b"flushdb", b"flushall", b"blpop")
+_CLIENT_NAME: Final = re.compile(rb"[!-~]*")
+
+
+@dataclass(frozen=True, slots=True)
+class Work:
+    """A command that needs the cluster."""
+
+    command: str
+    caller: Caller
+    run: Callable[[Caller], Awaitable[Reply]]
+    key: bytes | None = None
+    """The key with the prefix of its database, or None unless the command has exactly one."""
+
+    @property
+    def blocks(self) -> bool:
+        """Whether the command may wait without a deadline. It then changes nothing."""
+        return self.command == "BLPOP"
+
+
+@dataclass(frozen=True, slots=True)
+class _Step:
+    """A command or script as a function of one key."""
+
+    run: Callable[[Context], Reply]
+    keys: Sequence[bytes] = ()
+    guesses: Sequence[bytes] = ()
+    parsed: int = 0
+    is_read: bool = False
+
+
+def error_reply(error: Error | HoldfastError) -> Error:
+    """Return the reply for an exception."""
+    if isinstance(error, Error):
+        return Error(error.text)
+    return Error(without_secrets(str(error) if isinstance(error, Refused) else error_text(error)))
+
+
+class Session:
+    """Interprets the commands of one connection in their order."""
+
+    def __init__(self, operations: Operations, scripts: ScriptCache) -> None:
+        self._operations = operations
+        self._scripts = scripts
+        self.address = ""
+        self.caller: Caller | None = None
+        """The authenticated client, or None."""
+        self.protocol = 2
+        self.has_quit = False
+        self._database = 0
+        self._queued: list[list[bytes]] | None = None
+        """The commands since ``MULTI``, or None outside a transaction."""
+        self._queued_bytes = 0
+        self._watched: tuple[str, KeyState] | None = None
+        self._is_spoiled = False
+        """Whether ``EXEC`` must fail, because a queued command or a ``WATCH`` was rejected."""
+
+    def begin(self, argv: list[bytes]) -> Reply | Work:
+        """Return the reply to a command, or the work that produces it. Raise ``Error`` or ``HoldfastError``."""
+        name = argv[0].lower()
+        if name in (b"post", b"host:"):
+            # A web page can make a browser send any text to this port, as the body of an HTTP request.
+            raise ProtocolError("this port speaks the Redis protocol, not HTTP")
+        if self.caller is None and name not in (b"auth", b"hello", b"quit"):
+            raise Error("NOAUTH Authentication required.")
+        if name not in _ARITIES:
+            check(argv)
+        elif len(argv) != _ARITIES[name] and not 0 < -_ARITIES[name] <= len(argv):
+            raise wrong_arity(name)
+        if name == b"quit":
+            self.has_quit = True
+            return OK
+        if self._queued is not None:
+            return self._in_transaction(name, argv, self._queued)
+        if name in _ARITIES and name not in _SCRIPTING:
+            return self._control(name, argv[1:])
+        step = self._step(argv)
+        if len(step.keys) > 1 and name not in _SCRIPTING:
+            for key in step.keys:
+                lock_name(self._database, key)
+            return self._work(name, partial(run_each, name, [self._alone(self._step([name, k])) for k in step.keys]))
+        return self._work(name, self._alone(step), step.keys[0] if len(step.keys) == 1 else None)
+
+    def _control(self, name: bytes, arguments: list[bytes]) -> Reply | Work:
+        """Handle a command that is not a function of a key."""
+        if name in _KEYSPACE:
+            method = getattr(Keyspace(self._operations.keys, self._database), name.decode())
+            return self._work(name, lambda caller: method(caller, *arguments))
+        match name, arguments:
+            case b"hello", _:
+                return self._hello(arguments)
+            case b"watch", _:
+                # Unless WATCH succeeds, a pipelined transaction must not run without its condition.
+                was_spoiled, self._is_spoiled = self._is_spoiled, True
+                return self._work(name, partial(self._watch, arguments, was_spoiled))
+            case b"auth", [password] | [_, password]:
+                self._authenticate(password)
+            case b"auth", _:
+                raise Error(SYNTAX)
+            case b"client", _:
+                _check_client(arguments)
+            case b"select", [number]:
+                self._database = database_number(number)
+            case b"multi", _:
+                self._queued, self._queued_bytes = [], 0
+            case b"unwatch", _:
+                self._end_transaction()
+            case b"exec" | b"discard", _:
+                raise Error(b"ERR %b without MULTI" % name.upper())
+            case _:
+                return _constant(name, arguments)
+        return OK
+
+    def _work(self, name: bytes, run: Callable[[Caller], Awaitable[Reply]], key: bytes | None = None) -> Work:
+        assert self.caller is not None, "only an authenticated client has work"
+        key = prefix_of(self._database).encode() + key if key else None
+        return Work(name.upper().decode(), self.caller.heard(), run, key)
+
+    def _step(self, argv: list[bytes]) -> _Step:
+        assert self.caller is not None, "only an authenticated client has work"
+        name = argv[0].lower()
+        if name in _SCRIPTING:
+            call = self._scripts.prepare(self.caller.tenant, argv)
+            return _Step(call.run, call.keys, call.argv, call.parsed)
+        if name in _CONSTANT:
+            return _Step(lambda _: _constant(name, argv[1:]))
+        command = check(argv)
+        return _Step(lambda context: context.call(argv), command.keys_of(argv), argv[2:], is_read=not command.writes)
+
+    def _alone(self, step: _Step) -> Callable[[Caller], Awaitable[Reply]]:
+        """Return a function that runs a step outside a transaction, in the database that is selected now."""
+        database, protocol = self._database, self.protocol
+
+        def program(key: Key) -> Reply:
+            return _reply_of(step, Context(key, database, protocol))
+
+        run = self._operations.keys.run
+        return lambda caller: run(caller, program, step.guesses, parsed=step.parsed, is_read=step.is_read)
+
+    # Authentication.
+
+    def _authenticate(self, password: bytes) -> None:
+        self.caller = self._operations.caller(password.decode("latin-1"), self.address)
+
+    def _hello(self, arguments: list[bytes]) -> Reply:
+        try:
+            protocol, options = integer(arguments[0]) if arguments else self.protocol, arguments[1:]
+        except Error:
+            raise Error("ERR Protocol version is not an integer or out of range") from None
+        if protocol not in (2, 3):
+            raise Error("NOPROTO unsupported protocol version")
+        password, at = None, 0
+        while at < len(options):
+            option, values = options[at].lower(), options[at + 1 : at + 3]
+            if option == b"auth" and len(values) == 2:
+                password, at = values[1], at + 3
+            elif option == b"setname" and values:
+                _check_client([option, values[0]])
+                at += 2
+            else:
+                raise Refused(f"ERR Syntax error in HELLO option '{options[at][:128].decode(errors='replace')}'")
+        if password is not None:
+            self._authenticate(password)
+        if self.caller is None:
+            raise Error("NOAUTH HELLO must be called with the client already authenticated: add AUTH default API_KEY")
+        self.protocol = protocol
+        number = getrandbits(31)  # A counter would reveal the connections of other tenants.
+        return {
+            b"server": b"redis", b"version": _VERSION, b"proto": protocol, b"id": number, b"mode": b"standalone",
+            b"role": b"master", b"modules": [],
+        }  # fmt: skip
+
+    # Transactions.
+
+    async def _watch(self, keys: list[bytes], was_spoiled: bool, caller: Caller) -> Reply:
+        context = Context(Key(KeyState(), self._watched[0] if self._watched else None), self._database)
+        for key in keys:
+            context.use(name := lock_name(self._database, key))
+        if self._watched is None:
+            self._watched = name, await self._operations.keys.read(caller, name)
+        self._is_spoiled = was_spoiled
+        return OK
+
+    def spoil_transaction(self) -> None:
+        """Make an open transaction fail, because one of its commands was rejected."""
+        self._is_spoiled |= self._queued is not None
+
+    def _end_transaction(self) -> None:
+        self._queued, self._watched, self._is_spoiled = None, None, False
+
+    def _in_transaction(self, name: bytes, argv: list[bytes], queued: list[list[bytes]]) -> Reply | Work:
+        if name in (b"exec", b"discard"):
+            watched, is_spoiled = self._watched, self._is_spoiled
+            self._end_transaction()
+            if name == b"discard":
+                return OK
+            if is_spoiled:
+                raise Error("EXECABORT Transaction discarded because of previous errors.")
+            return self._work(name, partial(self._execute, queued, watched))
+        if name == b"multi":
+            return Error("ERR MULTI calls can not be nested")
+        if name == b"watch":
+            return Error("ERR WATCH inside MULTI is not allowed")
+        if name in _ARITIES and name not in (*_SCRIPTING, *_CONSTANT, b"select"):
+            raise Refused(f"ERR the command {name.upper().decode()} is not supported in a transaction")
+        self._queued_bytes += sum(map(len, argv)) + len(argv)
+        if len(queued) >= QUEUED_MAX or self._queued_bytes > COMMAND_BYTES_MAX:
+            raise Refused(f"ERR a transaction must have at most {QUEUED_MAX} commands and {COMMAND_BYTES_MAX} bytes")
+        queued.append(argv)
+        return Status(b"QUEUED")
+
+    async def _execute(self, queued: list[list[bytes]], watched: tuple[str, KeyState] | None, caller: Caller) -> Reply:
+        steps = [self._step(argv) for argv in queued]
+
+        def program(key: Key) -> tuple[Reply, int]:
+            context = Context(key, self._database, self.protocol)
+            if watched is not None:
+                context.use(watched[0])
+                if not key.is_unchanged_since(watched[1]):
+                    return NIL_ARRAY, self._database
+            replies = []
+            for step in steps:
+                replies.append(_reply_of(step, context))
+                if key.steps > RUN_STEPS_MAX:
+                    raise Refused(f"ERR the scripts of a transaction must take at most {RUN_STEPS_MAX} steps")
+            return replies, context.database
+
+        guesses, parsed = [guess for step in steps for guess in step.guesses], sum(step.parsed for step in steps)
+        reply, self._database = await self._operations.keys.run(caller, program, guesses, parsed=parsed)
+        return reply
+
+
+def _reply_of(step: _Step, context: Context) -> Reply:
+    """Run a step. An ordinary error becomes its reply, so that earlier writes are kept, as in Redis."""
+    try:
+        return step.run(context)
+    except Error as error:
+        return error_reply(error)
+
+
+def _constant(name: bytes, arguments: list[bytes]) -> Reply:
+    """Return the reply to a command that depends on nothing but its arguments."""
+    if name == b"info":
+        wanted = {section.lower() for section in arguments or [b"default"]}
+        is_all = not wanted.isdisjoint((b"default", b"all", b"everything"))
+        sections = (b"# %b\r\n%b\r\n" % each for each in _INFO.items() if is_all or each[0].lower() in wanted)
+        return Verbatim(b"\r\n".join(sections))
+    if len(arguments) > 1:
+        raise wrong_arity(name)
+    return arguments[0] if arguments else OK if name == b"unwatch" else Status(b"PONG")
+
+
+def _check_client(arguments: list[bytes]) -> None:
+    """Check ``CLIENT SETNAME`` and ``CLIENT SETINFO``, whose values are not kept."""
+    action = arguments[0].lower()
+    if action not in (b"setname", b"setinfo"):
+        shown = arguments[0][:128].decode(errors="replace")
+        raise Refused(f"ERR unknown subcommand '{shown}'. CLIENT supports only SETNAME and SETINFO.")
+    if len(arguments) != (2 if action == b"setname" else 3):
+        raise wrong_arity(b"client|" + action)
+    if action == b"setname" and not _CLIENT_NAME.fullmatch(arguments[1]):
+        raise Error("ERR Client names cannot contain spaces, newlines or special characters.")
