@@ -22,7 +22,7 @@ COPY --from=build /opt/holdfast /opt/holdfast
 ENV PATH=/opt/holdfast/bin:$PATH
 USER 8420
 WORKDIR /var/lib/holdfast
-EXPOSE 8420 8421 8422
+EXPOSE 8420 8421 8422 8423
 # This health check is for a router. For a node, pass --health-cmd with the node's port.
 HEALTHCHECK --interval=5s --timeout=3s \
     CMD ["python", "-c", "import socket; socket.create_connection(('127.0.0.1', 8420), 2)"]

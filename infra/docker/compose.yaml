@@ -32,6 +32,7 @@ x-router: &router
   environment:
     HOLDFAST_REDIS_URL: redis://redis:6379
     HOLDFAST_ROUTER_OTLP_ENDPOINT: http://collector:4318
+    HOLDFAST_ROUTER_RESP: 0.0.0.0:8423
     HOLDFAST_ROUTER_TRACE_RATIO: "0.01"
   volumes: ["cluster:/cluster:ro"]
 
@@ -83,10 +84,10 @@ services:
 
   router-1:
     <<: *router
-    ports: ["127.0.0.1:8420-8422:8420-8422"]
+    ports: ["127.0.0.1:8420-8423:8420-8423"]
   router-2:
     <<: *router
-    ports: ["127.0.0.1:8430-8432:8420-8422"]
+    ports: ["127.0.0.1:8430-8433:8420-8423"]
 
   redis:
     image: redis:7-alpine

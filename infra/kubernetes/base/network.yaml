@@ -27,6 +27,7 @@ spec:
         - {port: 8420}
         - {port: 8421}
         - {port: 8422}
+        - {port: 8423}
 ---
 # Allow Prometheus in the namespace "monitoring". No other network client may connect to an agent.
 apiVersion: networking.k8s.io/v1

@@ -9,6 +9,7 @@ spec:
     - {name: sdk, port: 8420}
     - {name: http, port: 8421}
     - {name: grpc, port: 8422}
+    - {name: resp, port: 8423}
 ---
 apiVersion: apps/v1
 kind: Deployment
@@ -45,6 +46,7 @@ spec:
             - {name: sdk, containerPort: 8420}
             - {name: http, containerPort: 8421}
             - {name: grpc, containerPort: 8422}
+            - {name: resp, containerPort: 8423}
           readinessProbe:
             httpGet: {path: /readyz, port: http, scheme: HTTPS}
             periodSeconds: 5

@@ -119,6 +119,7 @@ def test_compose_service_commands_start_working_cluster(
         "/cluster": str(tmp_path / "cluster"),
         "/keys": str(tmp_path / "keys"),
         "0.0.0.0:7002": "127.0.0.1:0",
+        "0.0.0.0:8423": "127.0.0.1:0",
         # Servers start before these two, and do without them.
         "collector:4318": absent,
         "redis:6379": absent,
