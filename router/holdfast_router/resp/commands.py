@@ -18,6 +18,9 @@ from .arguments import INTEGER_MAX, INTEGER_MIN, SYNTAX, integer, unknown_comman
 from .names import database_number, lock_name, signalled_key
 from .replies import OK, WRONG_TYPE, Error, Refused, Reply, Status
 
+FREE_ARGUMENTS: Final = 16
+"""The number of a command's arguments after which each one is charged like a step of a script."""
+
 
 @dataclass(frozen=True, slots=True)
 class Command:
@@ -53,6 +56,7 @@ class Context:
     def call(self, argv: Sequence[bytes]) -> Reply:
         """Run one command. Raise :class:`Error` if Redis would, and :class:`Refused` if only Holdfast does."""
         command = check(argv, in_script=self._caller is not None)
+        self.key.steps += max(len(argv) - FREE_ARGUMENTS, 0)
         keys = command.keys_of(argv)
         if command.writes and any(map(signalled_key, keys)):
             return self._ignore_signals(argv[0].lower(), keys)

@@ -35,9 +35,11 @@ def load(key: Key) -> tuple[int | None, Rows]:
     if key.type != SORTED_SET:
         raise Error(WRONG_TYPE)
     try:
-        return _DECODER.decode(key.value)
+        expires_ms, rows = _DECODER.decode(key.value)
     except msgspec.DecodeError:
         raise Refused(f"ERR key {key.name!r} does not contain a valid sorted set: delete it") from None
+    key.steps += len(rows) // 2  # Every command handles the whole set, so a large one is charged like a longer script.
+    return expires_ms, rows
 
 
 def store(key: Key, expires_ms: int | None, rows: Rows) -> None:

@@ -6,7 +6,7 @@ import pytest
 
 from holdfast.protocol.limits import METADATA_BYTES_MAX, NAME_BYTES_MAX
 from holdfast_router.operations.key_state import SORTED_SET, STRING, Key, KeyState, Locked
-from holdfast_router.resp.commands import Context
+from holdfast_router.resp.commands import FREE_ARGUMENTS, Context
 from holdfast_router.resp.names import key_of, lock_name, signalled_key
 from holdfast_router.resp.replies import OK, Double, Error, Refused, Status
 
@@ -175,6 +175,16 @@ def test_largest_sorted_set_can_get_a_ttl_but_not_another_member():
     assert len(context.key.current_value) == METADATA_BYTES_MAX
     with pytest.raises(Refused, match="sorted set must take at most 1024 bytes, got 1025"):
         call(context_of(), f"ZADD k 1 {member}m")
+
+
+def test_many_arguments_and_large_sets_are_charged_as_steps():
+    context = context_of()
+    call(context, "EXISTS" + " k" * (FREE_ARGUMENTS - 1))
+    assert context.key.steps == 0
+    call(context, "ZADD k" + "".join(f" 1 {member}" for member in range(40)))
+    assert context.key.steps == 82 - FREE_ARGUMENTS
+    call(context, "ZCARD k")
+    assert context.key.steps == 82 - FREE_ARGUMENTS + 20
 
 
 def test_damaged_sorted_set_is_refused_and_can_be_deleted():
