@@ -9,6 +9,8 @@ from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from typing import Final, cast
 
+from msgspec.structs import replace
+
 from holdfast.protocol.errors import HoldfastError
 from holdfast.protocol.limits import STALLED_S, UNFINISHED_S
 from holdfast.protocol.stream import notice_silence
@@ -29,6 +31,7 @@ TURN_BYTES_MAX: Final = 8 << 10
 LOGIN_S: Final = 10.0
 """The time within which a new connection must authenticate."""
 
+_ARRIVAL_PRECISION_S: Final = 0.05
 _FULL: Final = b"-ERR max number of clients reached\r\n"
 _UNKNOWN: Final = Error("UNKNOWN the router gave up on this command, which may or may not have taken effect")
 
@@ -68,6 +71,9 @@ class RespConnection(asyncio.Protocol):
         self._loop = asyncio.get_running_loop()
         self._transport: asyncio.Transport
         self._parser = Parser()
+        self._received = 0
+        self._arrivals: deque[tuple[int, float]] = deque()
+        """The end of each piece in the parser's buffer, as an offset in the stream, and the time when it arrived."""
         self._pending: deque[_Pending] = deque()
         self._pending_bytes = 0
         self._latest: dict[bytes | None, asyncio.Task[Reply]] = {}
@@ -100,6 +106,11 @@ class RespConnection(asyncio.Protocol):
     def data_received(self, data: bytes) -> None:
         if self._is_open and not self.session.has_quit:
             self._parser.buffer += data
+            self._received += len(data)
+            now = self._loop.time()
+            if self._arrivals and now - self._arrivals[-1][1] < _ARRIVAL_PRECISION_S:
+                now = self._arrivals.pop()[1]
+            self._arrivals.append((self._received, now))
             self._advance()
 
     def eof_received(self) -> bool:
@@ -176,6 +187,7 @@ class RespConnection(asyncio.Protocol):
             try:
                 command = self._parser.take(ANONYMOUS_BYTES_MAX if session.caller is None else COMMAND_BYTES_MAX)
                 if command is None:
+                    self._arrivals.clear()
                     if self._parser.is_in_command:
                         self._set_timer("command", UNFINISHED_S)
                     return True
@@ -198,6 +210,7 @@ class RespConnection(asyncio.Protocol):
     def _add(self, begun: Reply | Work, size: int) -> None:
         pending = _Pending(size, self.session.protocol)
         if isinstance(begun, Work):
+            begun.caller = replace(begun.caller, arrived_ms=begun.caller.arrived_ms - self._waited_ms())
             earlier = [task for task in ([self._latest.get(begun.key)] if begun.key else self._latest.values()) if task]
             pending.work, pending.task = begun, self._loop.create_task(self._run_after(earlier, begun))
             pending.task.add_done_callback(self._advance)
@@ -206,6 +219,13 @@ class RespConnection(asyncio.Protocol):
             pending.reply = begun
         self._pending.append(pending)
         self._pending_bytes += size
+
+    def _waited_ms(self) -> float:
+        """Return how long the command that was just parsed has been in the buffer. It counts toward its deadline."""
+        end = self._received - len(self._parser.buffer)
+        while self._arrivals and self._arrivals[0][0] < end:
+            self._arrivals.popleft()
+        return 1000 * (self._loop.time() - self._arrivals[0][1]) if self._arrivals else 0.0
 
     async def _run_after(self, earlier: list[asyncio.Task[Reply]], work: Work) -> Reply:
         if earlier:
@@ -222,6 +242,8 @@ class RespConnection(asyncio.Protocol):
                 pending.reply = self._outcome(task, pending.work)
                 if self._latest.get(pending.work.key) is task:
                     del self._latest[pending.work.key]
+                if pending.work.blocks:  # The client has asked for this wait, so later commands start afresh.
+                    self._arrivals = deque([(self._received, self._loop.time())])
             pieces.append(encode(pending.reply, pending.protocol))
         if pieces and self._is_open and not self._transport.is_closing():
             self._transport.write(b"".join(pieces))

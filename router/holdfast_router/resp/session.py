@@ -43,10 +43,11 @@ _ARITIES: Final = {
 _SCRIPTING: Final = (b"eval", b"evalsha", b"script")
 _CONSTANT: Final = (b"ping", b"echo", b"info", b"unwatch")
 _KEYSPACE: Final = (b"keys", b"scan", b"flushdb", b"flushall", b"blpop")
+_HTTP_WORDS: Final = (b"post", b"host:")
 _CLIENT_NAME: Final = re.compile(rb"[!-~]*")
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class Work:
     """A command that needs the cluster."""
 
@@ -102,7 +103,7 @@ class Session:
     def begin(self, argv: list[bytes]) -> Reply | Work:
         """Return the reply to a command, or the work that produces it. Raise ``Error`` or ``HoldfastError``."""
         name = argv[0].lower()
-        if name in (b"post", b"host:"):
+        if name in _HTTP_WORDS:
             # A web page can make a browser send any text to this port, as the body of an HTTP request.
             raise ProtocolError("this port speaks the Redis protocol, not HTTP")
         if self.caller is None and name not in (b"auth", b"hello", b"quit"):
