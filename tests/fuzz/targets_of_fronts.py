@@ -1,4 +1,4 @@
-"""Fuzzes the HTTP and gRPC request decoders. Every request must be rejected with an error or be valid to forward."""
+"""Fuzzes the HTTP, gRPC and Redis decoders. Every request must be rejected with an error or be valid to forward."""
 
 from __future__ import annotations
 
@@ -18,8 +18,39 @@ from holdfast_router.grpc import admin_translation, translation
 from holdfast_router.http.endpoints import ENDPOINTS
 from holdfast_router.http.request import put_together
 from holdfast_router.operations.signed_text import CURSOR, SESSION, Cursor, SessionKey, TextSigner
+from holdfast_router.resp import protocol as resp
+from holdfast_router.resp.replies import Refused
 
 SIGNER: Final = TextSigner("secret")
+
+
+def resp_stream(data: bytes) -> None:
+    """Check that any split of the bytes yields the same commands, and that each survives being encoded."""
+    for limit in (resp.COMMAND_BYTES_MAX, 24):
+        whole = _commands([data], limit)
+        assert _commands([data[at : at + 3] for at in range(0, len(data), 3)], limit) == whole
+        for command in (each for each in whole if isinstance(each, list)):
+            assert sum(map(len, command)) <= limit
+            assert _commands([resp.encode([*command], 2)], 1 << 20) == [command]
+
+
+def _commands(pieces: list[bytes], limit: int) -> list[list[bytes] | str]:
+    """Return the commands in a stream, with the texts of errors in their places."""
+    parser = resp.Parser()
+    found: list[list[bytes] | str] = []
+    for piece in pieces:
+        parser.buffer += piece
+        while True:
+            try:
+                if (taken := parser.take(limit)) is None:
+                    break
+                found.append(taken[0])
+            except Refused as error:
+                found.append(str(error))
+            except resp.ProtocolError as error:
+                return [*found, str(error)]
+        assert len(parser.buffer) <= limit
+    return found
 
 
 def http_request(data: bytes) -> None:

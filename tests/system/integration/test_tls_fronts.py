@@ -13,6 +13,7 @@ from typing import Any
 import grpc
 import httpx
 import pytest
+import redis
 from grpc_health.v1.health_pb2 import HealthCheckRequest
 
 from holdfast.cluster import LocalCluster, Shape
@@ -23,7 +24,7 @@ from tests.support.ports import free_ports
 
 from .running import Deployment, formation
 
-FRONTS = ("frame stream", "HTTP", "gRPC")
+FRONTS = ("frame stream", "HTTP", "gRPC", "Redis")
 
 
 @pytest.fixture(scope="module")
@@ -39,6 +40,7 @@ def authority_of(cluster: LocalCluster) -> Path:
 
 def where(cluster: LocalCluster, front: str) -> tuple[str, int]:
     listening = {"HTTP": cluster.http_url.rpartition("/")[2], "gRPC": cluster.grpc_address}
+    listening["Redis"] = cluster.resp_address
     if front not in listening:
         return cluster.address
     host, _, port = listening[front].rpartition(":")
@@ -64,6 +66,14 @@ async def test_lock_is_acquired_through_http_and_grpc_over_tls(secured: LocalClu
         assert blocked.reason == "LOCK_TIMEOUT"
         assert (await http.post("/v1/release", json={"lock_id": granted["lock_id"]})).status_code == 200
         await api.release(await api.acquire("a"))
+
+
+def test_redis_client_takes_a_lock_over_tls(secured: LocalCluster) -> None:
+    assert secured.resp_url.startswith("rediss://")
+    with redis.Redis.from_url(secured.resp_url, ssl_ca_certs=str(authority_of(secured))) as client:
+        with client.lock("redis", timeout=60):
+            assert client.exists("redis")
+        assert not client.exists("redis")
 
 
 @pytest.mark.parametrize("front", FRONTS)

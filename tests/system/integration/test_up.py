@@ -79,14 +79,15 @@ def test_up_reports_dead_node_and_keeps_running(up: Up) -> None:
 
 
 def test_command_receives_settings_and_exit_code_is_passed_on(tmp_path: Path) -> None:
-    told = "$HOLDFAST_URL $HOLDFAST_HTTP_URL $HOLDFAST_GRPC $HOLDFAST_API_KEY $HOLDFAST_OPERATOR_KEY"
+    told = "$HOLDFAST_URL $HOLDFAST_HTTP_URL $HOLDFAST_GRPC $HOLDFAST_RESP_URL $HOLDFAST_API_KEY $HOLDFAST_OPERATOR_KEY"
     script = f'echo "{told}"; {HOLDFAST} status > /dev/null && exit 7'
     done = holdfast("up", "--listen", "127.0.0.1:0", "--", "sh", "-c", script, environment=environment_in(tmp_path))
     assert done.returncode == 7, done.stderr
-    url, http, grpc, *keys = done.stdout.split()
+    url, http, grpc, resp, *keys = done.stdout.split()
     assert url.startswith("holdfast://127.0.0.1:")
     assert http.startswith("http://127.0.0.1:")
     assert grpc.startswith("127.0.0.1:")
+    assert re.fullmatch(rf"redis://:{keys[0]}@127\.0\.0\.1:\d+/0", resp)
     assert [key[:3] for key in keys] == ["hf_"] * 2
 
 

@@ -18,6 +18,7 @@ from holdfast._transport.url import key_of, parse_url
 from holdfast.cli.program import program
 from holdfast.cluster import LocalCluster, Shape
 from holdfast.errors import InvalidArgument
+from holdfast.protocol.addresses import split_address
 from holdfast.protocol.frames import encode
 from holdfast.protocol.limits import PROTOCOL_VERSION
 from holdfast.protocol.messages import Hello, Msg, Role, Welcome
@@ -100,6 +101,9 @@ def test_logs_contain_no_secret_after_invalid_handshakes(tmp_path: Path) -> None
             for data in (pack(Msg.HELLO, 0, 0, body), pack(Msg.HELLO, 0, 0, body[:-1] + b"\xc1"), body):
                 _say(cluster.address, data)
                 _say((host, int(port)), data)
+        commands = f"AUTH {WRONG_KEY}\r\nAUTH {cluster.api_key}\r\nAUHT {cluster.api_key}\r\nGET a\r\nQUIT\r\n"
+        _say(split_address(cluster.resp_address), commands.encode())
+        assert cluster.api_key not in repr(cluster)
         secrets = [each for each in secrets_of(cluster) if each != WRONG_KEY] + [WRONG_KEY]
         logs = {path.name: path.read_text() for path in (tmp_path / "logs").iterdir()}
     assert "refused a caller" in logs["node-1.log"] + logs["router.log"]

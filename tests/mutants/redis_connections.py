@@ -1,0 +1,58 @@
+"""Bugs in the connections of Redis clients."""
+
+from __future__ import annotations
+
+from holdfast_router.resp import session
+from holdfast_router.resp.connection import RespConnection
+from holdfast_router.resp.server import RespServer
+from holdfast_router.resp.session import Session
+
+from .mutant import Mutant, Promise, Selection, patch
+
+_CONNECTION = (Selection(("tests/router/resp/test_connection.py",)),)
+_outcome, _work = RespConnection._outcome, Session._work
+
+
+async def _runs_at_once(self, earlier, work):
+    return await self._run(work)
+
+
+def _cancelled_is_nil(self, task, work):
+    return None if task.cancelled() else _outcome(self, task, work)
+
+
+def _forgets_failed_watch(self, name, run, key=None):
+    self._is_spoiled = False
+    return _work(self, name, run, key)
+
+
+MUTANTS = (
+    Mutant(
+        "a Redis command overtakes an earlier one on its key", Promise.IN_ORDER,
+        patch(RespConnection, "_run_after", _runs_at_once), _CONNECTION,
+    ),
+    Mutant(
+        "the deadline of a Redis command starts only when its turn comes", Promise.ANSWERED,
+        patch(RespConnection, "_waited_ms", lambda self: 0.0), _CONNECTION,
+    ),
+    Mutant(
+        "a cancelled Redis command is answered with nil", Promise.REJECTED,
+        patch(RespConnection, "_outcome", _cancelled_is_nil), _CONNECTION,
+    ),
+    Mutant(
+        "a transaction runs although one of its commands was rejected", Promise.REJECTED,
+        patch(Session, "spoil_transaction", lambda self: None), _CONNECTION,
+    ),
+    Mutant(
+        "a transaction runs although its WATCH has failed", Promise.ONE_HOLDER,
+        patch(Session, "_work", _forgets_failed_watch), _CONNECTION,
+    ),
+    Mutant(
+        "a Redis connection outlives its API key", Promise.APART,
+        patch(RespServer, "key_gone", lambda self, gone: None), _CONNECTION,
+    ),
+    Mutant(
+        "the body of an HTTP request runs as Redis commands", Promise.APART,
+        patch(session, "_HTTP_WORDS", ()), _CONNECTION,
+    ),
+)  # fmt: skip
