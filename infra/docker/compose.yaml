@@ -12,7 +12,7 @@ x-server: &server
   restart: unless-stopped
   stop_grace_period: 15s
   ulimits:
-    nofile: 65536
+    nofile: 131072
   depends_on:
     form:
       condition: service_completed_successfully
