@@ -132,7 +132,7 @@ def _details(prefix: str, tenant: str) -> list[LockDetail]:
 def _break_as_admin(name: str, tenant: str, token: int, reason: str, now: bool) -> int:
     ask(lambda admin: admin.break_lock(name, tenant, token=token, reason=reason, now=now))
     if not now:
-        note("the holder was notified: the lock is free once it is released or its lease expires")
+        note("the hold is revoked: the lock is free once it is released or its lease expires")
     return Exit.OK
 
 
@@ -161,6 +161,8 @@ def _holder_info(detail: HolderDetail) -> holdfast.HolderInfo:
         key=detail.key,
         address=detail.address,
         process=detail.process,
+        redis_type=detail.redis_type,
+        persistent=detail.persistent,
     )
 
 
@@ -242,9 +244,12 @@ def _row(holder: holdfast.HolderInfo, capacity: int) -> tuple[str, ...]:
         how += ", tree"
     if holder.delegated:
         how += ", delegated"
+    if holder.redis_type:
+        how += f", Redis {holder.redis_type}"
     if holder.leaving is not None:
         how += f", {holder.leaving.name.lower()}"
-    return str(holder.token), how, f"{holder.held_for:.1f} s", f"{holder.remaining:.1f} s"
+    remaining = "no TTL" if holder.persistent else f"{holder.remaining:.1f} s"
+    return str(holder.token), how, f"{holder.held_for:.1f} s", remaining
 
 
 def _plain(lock: holdfast.LockInfo) -> dict[str, object]:

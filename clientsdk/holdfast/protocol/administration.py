@@ -397,6 +397,10 @@ class HolderDetail(Struct, frozen=True):
     """The metadata in base64, if it is not valid UTF-8. ``metadata`` is then empty."""
     process: ProcessInfo | None = None
     """The holder's host, process id and program, unless it has withheld them. Missing below level 5."""
+    redis_type: str = ""
+    """``string`` or ``zset`` if the holder is a Redis client's key, whose value is then the metadata."""
+    persistent: bool = False
+    """Whether the holder is a Redis key without a TTL. It never expires, whatever ``remaining_ms`` says."""
 
 
 class MarkDetail(Struct, frozen=True):

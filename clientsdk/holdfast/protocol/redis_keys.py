@@ -28,6 +28,10 @@ class KeyType(enum.IntEnum):
     FREE = 3
 
 
+TYPE_NAMES: Final[dict[int, str]] = {KeyType.STRING: "string", KeyType.SORTED_SET: "zset"}
+"""The names that Redis has for the types of keys."""
+
+
 class KeyView(Struct, array_like=True, frozen=True, gc=False):
     """The detail of a BUSY response to CREATE or UPDATE. A foreign name has only a remaining time."""
 

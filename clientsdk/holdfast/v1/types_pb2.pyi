@@ -93,7 +93,7 @@ class GrantRef(_message.Message):
     def __init__(self, lock_id: _Optional[str] = ..., name: _Optional[str] = ..., token: _Optional[int] = ...) -> None: ...
 
 class Holder(_message.Message):
-    __slots__ = ("token", "mode", "permits", "session_id", "metadata", "held_for", "remaining", "why", "leaving", "count", "delegated", "tree", "caller")
+    __slots__ = ("token", "mode", "permits", "session_id", "metadata", "held_for", "remaining", "why", "leaving", "count", "delegated", "tree", "caller", "redis_type", "persistent")
     TOKEN_FIELD_NUMBER: _ClassVar[int]
     MODE_FIELD_NUMBER: _ClassVar[int]
     PERMITS_FIELD_NUMBER: _ClassVar[int]
@@ -107,6 +107,8 @@ class Holder(_message.Message):
     DELEGATED_FIELD_NUMBER: _ClassVar[int]
     TREE_FIELD_NUMBER: _ClassVar[int]
     CALLER_FIELD_NUMBER: _ClassVar[int]
+    REDIS_TYPE_FIELD_NUMBER: _ClassVar[int]
+    PERSISTENT_FIELD_NUMBER: _ClassVar[int]
     token: int
     mode: LockMode
     permits: int
@@ -120,7 +122,9 @@ class Holder(_message.Message):
     delegated: bool
     tree: bool
     caller: Caller
-    def __init__(self, token: _Optional[int] = ..., mode: _Optional[_Union[LockMode, str]] = ..., permits: _Optional[int] = ..., session_id: _Optional[str] = ..., metadata: _Optional[bytes] = ..., held_for: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., remaining: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., why: _Optional[str] = ..., leaving: _Optional[_Union[EndReason, str]] = ..., count: _Optional[int] = ..., delegated: _Optional[bool] = ..., tree: _Optional[bool] = ..., caller: _Optional[_Union[Caller, _Mapping]] = ...) -> None: ...
+    redis_type: str
+    persistent: bool
+    def __init__(self, token: _Optional[int] = ..., mode: _Optional[_Union[LockMode, str]] = ..., permits: _Optional[int] = ..., session_id: _Optional[str] = ..., metadata: _Optional[bytes] = ..., held_for: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., remaining: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., why: _Optional[str] = ..., leaving: _Optional[_Union[EndReason, str]] = ..., count: _Optional[int] = ..., delegated: _Optional[bool] = ..., tree: _Optional[bool] = ..., caller: _Optional[_Union[Caller, _Mapping]] = ..., redis_type: _Optional[str] = ..., persistent: _Optional[bool] = ...) -> None: ...
 
 class Lock(_message.Message):
     __slots__ = ("name", "capacity", "waiters", "holders", "holder_count", "closed_for", "marks")

@@ -70,6 +70,7 @@ from holdfast.protocol.limits import LIST_PAGE_MAX, REASON_BYTES_MAX, SESSION_ID
 from holdfast.protocol.metadata import metadata_fields
 from holdfast.protocol.names import check_name
 from holdfast.protocol.process_info import unpack_process
+from holdfast.protocol.redis_keys import FOREVER, TYPE_NAMES
 from holdfast.protocol.tenants import Principal, Tenant
 
 from ..admission.limiter import AdminLimiter
@@ -471,7 +472,8 @@ def _holder(view: HolderView, tenant: Tenant) -> HolderDetail:
     return HolderDetail(
         view.token, Mode(view.mode).name.lower(), view.permits, view.session.hex(), text, view.held_ms,
         view.remaining_ms, leaving, view.why, view.count, view.delegated, view.tree, view.client,
-        *_caller(view.caller, tenant), encoded, unpack_process(view.process),
+        *_caller(view.caller, tenant), encoded, unpack_process(view.process), TYPE_NAMES.get(view.key_type, ""),
+        view.deadline == FOREVER,
     )  # fmt: skip
 
 

@@ -52,7 +52,7 @@ def _elections(locks: Iterable[LockDetail]) -> list[LockDetail]:
         for lock in locks
         if (leader := next(iter(lock.holders), None)) is not None
         and leader.mode == "exclusive"
-        and not (leader.tree or leader.delegated or leader.session)
+        and not (leader.tree or leader.delegated or leader.session or leader.redis_type)
         and not (_has_mark(lock, "window") or _has_mark(lock, "offer"))
         and (leader.metadata or leader.metadata_base64 or lock.waiters)
     ]

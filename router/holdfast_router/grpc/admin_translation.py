@@ -190,6 +190,8 @@ def _holder_of(detail: asked.HolderDetail) -> tpb.Holder:
         count=detail.count,
         delegated=detail.delegated,
         tree=detail.tree,
+        redis_type=detail.redis_type,
+        persistent=detail.persistent,
         caller=_caller_of(detail),
     )
 

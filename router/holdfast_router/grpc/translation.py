@@ -230,6 +230,8 @@ def _holder_of(holder: op.Holder) -> tpb.Holder:
         count=holder.count,
         delegated=holder.delegated,
         tree=holder.tree,
+        redis_type=holder.redis_type,
+        persistent=holder.persistent,
         caller=tpb.Caller(key=holder.key, address=holder.address, process=process_of(holder.process)),
     )
 

@@ -25,6 +25,7 @@ from holdfast.protocol.limits import (
 )
 from holdfast.protocol.metadata import metadata_fields
 from holdfast.protocol.process_info import ProcessInfo, unpack_process
+from holdfast.protocol.redis_keys import FOREVER, TYPE_NAMES
 
 LONG_POLL_MS_MAX = 300_000
 """The longest time that one request may wait for a lock. A client that wants to wait longer sends another request."""
@@ -267,6 +268,12 @@ class Holder(Told, frozen=True, kw_only=True):
     process: Annotated[
         ProcessInfo | None, Meta(description="The holder's host, process id and program, or null if it has sent none.")
     ] = None
+    redis_type: Annotated[
+        str, Meta(description="`string` or `zset` for a Redis client's key, whose value is the metadata. Else empty.")
+    ] = ""
+    persistent: Annotated[
+        bool, Meta(description="True for a Redis key without a TTL. It never expires, whatever `remaining_ms` says.")
+    ] = False
 
 
 class Mark(Told, frozen=True, kw_only=True):
@@ -504,6 +511,8 @@ def _holder(view: HolderView) -> Holder:
         key=key,
         address=address,
         process=unpack_process(view.process),
+        redis_type=TYPE_NAMES.get(view.key_type, ""),
+        persistent=view.deadline == FOREVER,
     )
 
 

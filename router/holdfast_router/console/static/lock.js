@@ -24,6 +24,7 @@ export const ending = (why) => h("span", { class: why === "released" ? null : "w
 const modeOf = (one, lock) => [
   one.mode === "permits" ? `${one.permits} of ${lock.capacity} permits` : one.mode,
   one.tree && ", tree",
+  one.redis_type && `, Redis ${one.redis_type}`,
 ];
 
 const sessionOf = (scope, { session }) =>
@@ -40,7 +41,7 @@ function holders(scope, lock) {
       ...originCells(one),
       String(one.token),
       [elapsed(one.held_ms), h("small", { class: "below" }, ` since ${absolute(scope.kept.readAt - one.held_ms)}`)],
-      duration(one.remaining_ms),
+      one.persistent ? "never" : duration(one.remaining_ms),
       modeOf(one, lock),
       [WHY[one.why] ?? one.why, one.leaving && `, being revoked (${one.leaving})`],
       sessionOf(scope, one),
@@ -180,6 +181,8 @@ async function breakLock(scope, lock) {
       h("p", {}, own(lock.name)),
       h("p", {}, "The holder is notified that it must stop. The next waiter gets the lock when the holder has stopped or its " +
         "lease has expired."),
+      lock.holders[0]?.redis_type && h("p", {}, "A Redis client cannot be notified. Its key can no longer be extended, and " +
+        "stays until it expires or is deleted. A key without a TTL can be broken only without waiting."),
     ],
     fields: [
       reason("the holder"),
