@@ -417,6 +417,8 @@ class LockAdmin:
                 "the first attempt of this request is too old for its outcome to be known: "
                 "check the lock, then send a new request"
             )
+        if status == Status.INVALID:
+            raise InvalidArgument(str(answers.details.get(0)))
         if status not in (Status.OK, Status.NOT_HELD, Status.LEASE_ENDED):
             raise Rejected(f"group {group} rejected the operation with status {status}")
         return status
