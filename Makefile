@@ -60,7 +60,7 @@ COMPILED_IF_ASKED := $(if $(COMPILE),$(COMPILED))
 	@HOLDFAST_COMPILE=1 HOLDFAST_PURE_PYTHON= $(BIN)/pip install --quiet --disable-pip-version-check --no-deps --target .venv/compiled-packages . || { echo "Compiling needs a C compiler and Python's headers (Debian: apt install gcc python3-dev). To run the source files instead, add COMPILE=0."; exit 1; }
 	@mv .venv/compiling $@  # keeps the start time, so that edits during the build trigger another
 
-.PHONY: help install compiled up test browser optional holders digests soak monitoring stores slow elsewhere check fmt docs bench load compare sim mutants fuzz api coverage proto clean failover chaos extent recipes
+.PHONY: help install compiled up test browser optional holders redis-suites digests soak monitoring stores slow elsewhere check fmt docs bench load compare sim mutants fuzz api coverage proto clean failover chaos extent recipes
 help:  ## List the targets
 	@grep -E '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:[^#]*## /\t/' | expand -t 12
 
@@ -79,12 +79,23 @@ test: .venv/installed  ## Run the fast tests, skipping those whose optional prog
 browser: .venv/installed  ## Install axe-core and TypeScript, which optional tests use
 	npm install --silent --no-save --prefix .venv axe-core@4.14.1 typescript@7.1.2
 
-optional: browser .venv/fuzz-installed  ## Run only the fast tests that need an optional program (.ci/run lists the packages)
-	$(INSTALL) matplotlib
+.venv/redlock/node_modules:
+	npm install --silent --no-save --prefix .venv/redlock ioredis@6.2.0 redlock@5.0.0-beta.2 redlock4@npm:redlock@4.2.0
+
+optional: browser .venv/fuzz-installed .venv/redlock/node_modules  ## Run only the fast tests that need an optional program (.ci/run lists the packages)
+	$(INSTALL) matplotlib django-redis==7.0.0 celery-once==3.0.1 six==1.17.0  # celery-once imports six without requiring it
 	$(PYTEST) -n 3 --dist loadfile -m 'needs and not long'
 
 holders: .venv/installed  ## Run the contract suite: every fault scenario against every way to hold a lock
 	$(PYTEST) -n 3 --dist worksteal tests/system/holders
+
+.venv/redis-suites/installed: tests/redis_suites/requirements.txt | .venv/serves
+	$(BIN)/python -m venv .venv/redis-suites
+	.venv/redis-suites/bin/pip install --quiet --disable-pip-version-check -r $<
+	@touch $@
+
+redis-suites: .venv/installed .venv/redis-suites/installed  ## Run the lock tests of five Redis libraries against Redis and Holdfast (example: SUITES='--suites tooz')
+	$(BIN)/python -m tests.redis_suites .venv/redis-suites $(SUITES)
 
 # OTHER_PYTHON: the interpreter of another .venv, which writes the logs of the newest level for this one to replay.
 digests: .venv/installed  ## Check that recorded Raft logs produce the same state under this version of Python

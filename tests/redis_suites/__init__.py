@@ -1,0 +1,1 @@
+"""Run the lock tests of other projects, unchanged, against a real Redis and against Holdfast."""

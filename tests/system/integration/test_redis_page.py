@@ -1,0 +1,92 @@
+"""The examples in docs/guide/redis.md run as written, and each library's locks exclude those of the SDK."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import sys
+from collections.abc import AsyncIterator, Awaitable, Callable
+from pathlib import Path
+from subprocess import PIPE
+
+import pytest
+
+import holdfast
+from tests.support.optional import needs
+from tests.system.integration.examples import ROOT, blocks, run
+from tests.system.integration.redis_programs import NODE_MODULES, PROGRAMS, Program
+
+PAGE = (ROOT / "docs" / "guide" / "redis.md").read_text()
+INTERPRETERS = {"python": (sys.executable, "main.py"), "javascript": ("node", "main.mjs"), "php": ("php", "main.php")}
+
+
+def examples(section: str, language: str) -> list[str]:
+    return blocks(PAGE.partition(f"\n## {section}\n")[2].partition("\n## ")[0], language)
+
+
+@contextlib.asynccontextmanager
+async def running(
+    program: Program, folder: Path, environment: dict[str, str]
+) -> AsyncIterator[Callable[[str], Awaitable[bool]]]:
+    """Start a program, and yield a function that makes it perform a step and returns whether the step succeeded."""
+    text = program.text
+    for number, example in enumerate(examples(program.section, program.language), 1):
+        text = text.replace(f"EXAMPLE_{number}", example)
+    interpreter, file = INTERPRETERS[program.language]
+    (folder / file).write_text(text)
+    (folder / "node_modules").symlink_to(NODE_MODULES)
+    process = await asyncio.create_subprocess_exec(interpreter, folder / file, env=environment, stdin=PIPE, stdout=PIPE)
+
+    async def step(name: str) -> bool:
+        process.stdin.write(f"{name}\n".encode())
+        while (line := await process.stdout.readline()).startswith(b"working on order"):
+            pass
+        assert line in (b"yes\n", b"no\n"), line
+        return line == b"yes\n"
+
+    try:
+        if text != program.text:
+            assert await process.stdout.readline() == b"working on order 7\n"
+        yield step
+    finally:
+        with contextlib.suppress(ProcessLookupError):
+            process.kill()
+        await process.communicate()
+
+
+@pytest.mark.parametrize(
+    "library", [pytest.param(name, marks=[needs(*each.needs)] if each.needs else []) for name, each in PROGRAMS.items()]
+)
+async def test_library_and_sdk_exclude_each_other(
+    library: str, client: holdfast.Client, settings: dict[str, str], tmp_path: Path
+) -> None:
+    program = PROGRAMS[library]
+    name = program.name.format(library)
+    async with running(program, tmp_path, {**settings, "NAME": library, "PYTHONUNBUFFERED": "1"}) as step:
+        async with client.lock(name, ttl=300) as lock:
+            before = lock.token
+            assert not await step("acquire")
+        assert await step("acquire")
+        assert await client.try_lock(name) is None
+        (holder,) = (await client.get(name)).holders
+        assert holder.token > before
+        assert holder.remaining <= 300
+
+        if program.extends:
+            assert await step("extend")
+            (extended,) = (await client.get(name)).holders
+            assert extended.token == holder.token
+            assert extended.remaining > 600
+
+        assert await step("release")
+        async with client.lock(name, wait=0) as after:
+            assert after.token > holder.token
+
+
+async def test_token_example_prints_the_token_of_its_grant(client: holdfast.Client, settings: dict[str, str]) -> None:
+    (example,) = examples("Fencing tokens", "python")
+    async with client.lock("orders/7") as lock:
+        before = lock.token
+    token = int((await asyncio.to_thread(run, [sys.executable, "-c", example], settings)).removeprefix("token "))
+    async with client.lock("orders/7") as after:
+        assert before < token < after.token
