@@ -37,7 +37,8 @@ def svg(found: Comparison, titles: Mapping[str, str]) -> str:
     axes = figure.subplots()
     for peer, label, spread in drawn:
         whiskers = [[spread.median - spread.min], [spread.max - spread.median]]
-        bar = axes.barh(label, spread.median, xerr=whiskers, color=OURS_COLOUR if peer == OURS else PEER_COLOUR)
+        colour = OURS_COLOUR if peer.startswith(OURS) else PEER_COLOUR
+        bar = axes.barh(label, spread.median, xerr=whiskers, color=colour)
         axes.bar_label(bar, fmt="{:,.0f}", padding=4)
     axes.invert_yaxis()
     axes.margins(x=0.12)

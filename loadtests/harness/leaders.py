@@ -15,3 +15,8 @@ def leader_of(cluster: LocalCluster, group: int) -> int:
             return leader
         cluster.ready(TIMEOUT_S)
     raise TimeoutError(f"group {group} had no leader in {TRIES} attempts")
+
+
+def log_entries(cluster: LocalCluster) -> int:
+    """Return the number of entries that the leaders of all groups have committed."""
+    return sum(replica.commit for node in cluster.status().nodes for replica in node.groups if replica.ready)

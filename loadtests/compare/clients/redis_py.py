@@ -28,4 +28,6 @@ class RedisPy:
 
 async def connect(target: Mapping[str, Any], workers: int) -> RedisPy:
     # The pool rejects calls beyond max_connections, which is 100 by default.
-    return RedisPy(Redis(host="127.0.0.1", port=target["ports"][0], max_connections=workers))
+    return RedisPy(
+        Redis(host="127.0.0.1", port=target["ports"][0], password=target.get("password"), max_connections=workers)
+    )

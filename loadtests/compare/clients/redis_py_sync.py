@@ -28,4 +28,4 @@ class RedisPy:
 
 
 def connect(target: Mapping[str, Any], workers: int) -> RedisPy:
-    return RedisPy(Redis(host="127.0.0.1", port=target["ports"][0]))
+    return RedisPy(Redis(host="127.0.0.1", port=target["ports"][0], password=target.get("password")))

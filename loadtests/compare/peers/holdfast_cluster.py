@@ -7,12 +7,14 @@ from collections.abc import Callable
 from contextlib import ExitStack
 from dataclasses import replace
 from importlib.metadata import version
+from urllib.parse import urlsplit
 
 from holdfast.cluster import ClusterError, LocalCluster
-from loadtests.harness.leaders import leader_of
+from loadtests.harness.leaders import leader_of, log_entries
 from loadtests.harness.local_agent import local_agent
 
 from .base import Fault, Kind, Peer, PeerFailed, Shape, Target
+from .redis import REDIS_PY, REDIS_PY_ALONE
 
 SDK = Kind("SDK", "holdfast_sdk")
 ALONE = Kind("holdfast.sync, a process each", "holdfast_sync", shape=Shape.THREADS, waits=False, alone=True)
@@ -31,8 +33,9 @@ class Holdfast(Peer):
         self._faulty_node = 0
         self._running = ExitStack()
         self._do(self._cluster.start)
-        agent, self._agent_url = self._running.enter_context(local_agent(self._cluster))
-        self.servers = [agent]
+        if BY_AGENT in self.kinds:
+            agent, self._agent_url = self._running.enter_context(local_agent(self._cluster))
+            self.servers = [agent]
 
     def await_serving(self) -> None:
         self._do(lambda: self._cluster.ready(all_nodes=True))
@@ -42,8 +45,7 @@ class Holdfast(Peer):
         return {"url": url, "api_key": self._cluster.api_key, "lazy": kind is LAZY}
 
     def log_entries(self) -> int:
-        replicas = [replica for node in self._cluster.status().nodes for replica in node.groups]
-        return sum(replica.commit for replica in replicas if replica.ready)
+        return log_entries(self._cluster)
 
     def pids(self) -> list[int]:
         return [*self._cluster.pids.values(), *super().pids()]
@@ -73,3 +75,15 @@ class Holdfast(Peer):
             work()
         except ClusterError as error:
             raise PeerFailed(str(error)) from None
+
+
+class HoldfastAsRedis(Holdfast):
+    """The same cluster, used through the router's Redis port by the clients that measure Redis."""
+
+    name = "holdfast-resp"
+    title = "Holdfast, Redis protocol"
+    kinds = (REDIS_PY, REDIS_PY_ALONE)
+    fails_over = REDIS_PY
+
+    def target(self, kind: Kind) -> Target:
+        return {"ports": [urlsplit(self._cluster.resp_url).port], "password": self._cluster.api_key}

@@ -1,4 +1,4 @@
-"""Five independent in-memory Redis servers for Redlock, with pottery as the client."""
+"""Five or three independent in-memory Redis servers for Redlock, with pottery as the client."""
 
 from __future__ import annotations
 
@@ -10,17 +10,16 @@ from loadtests.harness.servers import free_ports
 from .base import Kind, Peer, Target
 from .redis import redis_server, redis_version, serves
 
-MASTERS = 5
-
 
 class Redlock(Peer):
     name = "redlock"
     title = "Redlock over 5 Redis"
     kinds = (Kind("pottery", "pottery_redlock", needs=("pottery",), workers_max=64, library="pottery"),)
     needs: ClassVar = {"redis-server": "redis-server"}
+    masters = 5
 
     def start(self) -> None:
-        self._ports = free_ports(MASTERS)
+        self._ports = free_ports(self.masters)
         self.servers = [redis_server(self, port, ["--appendonly", "no"]) for port in self._ports]
         for server in self.servers:
             server.start()
@@ -35,3 +34,9 @@ class Redlock(Peer):
 
     def version(self) -> str:
         return redis_version(self._ports[0])
+
+
+class RedlockOnThree(Redlock):
+    name = "redlock-3"
+    title = "Redlock over 3 Redis"
+    masters = 3
