@@ -11,11 +11,13 @@ from pathlib import Path
 import pytest
 
 from holdfast.cli.program import run_program
+from holdfast.protocol.redis_keys import FOREVER
 from holdfast_shard.backup import restore
 from holdfast_shard.backup.file import BackupWriter, Part
 from holdfast_shard.formation import new_formation, read_formation
 from holdfast_shard.machine import LockMachine, MetaMachine
 from tests.shard.machine.driver import Cluster
+from tests.shard.machine.key_driver import create
 
 RESTORE = ["restore", "backup", "--nodes", "127.0.0.1:7001", "--replicas", "1", "--out", "out"]
 
@@ -27,13 +29,14 @@ class Terminal(io.StringIO):
 
 @pytest.fixture(autouse=True)
 def _backup(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Write a backup with a lease of 30 s into the working directory."""
+    """Write a backup with a lease of 30 s and a Redis key without a TTL into the working directory."""
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr("sys.stdin", io.StringIO())
     monkeypatch.setattr(time, "time", lambda: 1_850_000_000.0)
     formation = new_formation(["127.0.0.1:7000"], 1, 1, 0).formation
     group = Cluster(LockMachine(formation.genesis(1)))
     group.client().acquire("a", ttl=30_000)
+    create(group.client(), "forever", ttl=FOREVER)
     with BackupWriter(Path("backup"), formation.cluster) as writer:
         writer.add(Part(1, 1_849_999_000_000), group.machine.export())
         writer.add(Part(0, 1_849_999_000_000), MetaMachine(formation.meta()).export())
@@ -46,7 +49,8 @@ def test_restore_prints_its_result_and_warns_of_a_short_closed_time(
 ) -> None:
     assert run_program([*RESTORE, "--closed-for", closed_for, "--yes", "--json"]) == 0
     result = json.loads(capfd.readouterr().out)
-    assert list(result) == ["cluster", "formation", "closed_ms", "token_floor", "backup", "warnings"]
+    assert " ".join(result) == "cluster formation closed_ms token_floor backup keys_without_ttl warnings"
+    assert result["keys_without_ttl"] == [{"tenant": "default", "name": "forever"}]
     formation = read_formation(Path(result["formation"]))
     assert (formation.cluster, formation.restored_from) == (result["cluster"], result["backup"]["cluster"])
     assert any("revoked" in warning for warning in result["warnings"])

@@ -61,7 +61,7 @@ def _keeps_all_tenants(rows: Any, tenants: Any, last_orders: Any) -> Any:
 
 
 def _ignores_marks(tenant: Any, groups: Any, *others: Any) -> Any:
-    return _split(tenant, dict.fromkeys(groups, SimpleNamespace(marks=Counter())), *others)
+    return _split(tenant, dict.fromkeys(groups, SimpleNamespace(held=Counter())), *others)
 
 
 def _mutant(name: str, breaks: Promise, apply: Apply, catcher: Selection) -> Mutant:

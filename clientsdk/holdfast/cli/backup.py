@@ -140,7 +140,7 @@ def _finish(writer: BackupWriter, file: Path, *, yes: bool) -> Summary:
     summary = checked(writer.seal())
     if summary.slots_missing:
         _confirm(
-            f"{summary.slots_missing} of {SLOTS} slots are missing, so their gates, windows and offers are lost",
+            f"{summary.slots_missing} of {SLOTS} slots are missing, so their marks and Redis keys are lost",
             "add the directory of another node with --data or an earlier backup with --fill, or accept that with --yes",
             yes=yes,
         )
@@ -188,6 +188,7 @@ def show(summary: Summary, as_json: bool) -> None:
         "tenants": summary.tenants,
         "keys": summary.keys,
         "marks": f"{summary.marks:,}",
+        "Redis keys": f"{summary.redis_keys:,}",
         "longest lease": duration(summary.longest_lease_ms),
         "slots missing": summary.slots_missing,
     }

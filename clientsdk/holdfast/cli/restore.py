@@ -16,7 +16,7 @@ from holdfast.servers.settings import reachable_address
 from .backup import checked, show
 from .durations import seconds
 from .exits import Exit, Stop, raising_on_sigterm
-from .output import Json, day, duration, note, print_json
+from .output import Json, day, duration, note, print_json, printable
 
 if TYPE_CHECKING:
     from holdfast_shard.backup.restore import Restore
@@ -90,8 +90,16 @@ def restore(
     except FormationError as error:
         raise Stop(Exit.NO, str(error)) from None
     if as_json:
-        result = {"cluster": made.formation.cluster, "formation": str(formation), "closed_ms": closed_ms}
-        print_json(result | {"token_floor": made.token_floor, "backup": summary, "warnings": warnings})
+        result = {
+            "cluster": made.formation.cluster,
+            "formation": str(formation),
+            "closed_ms": closed_ms,
+            "token_floor": made.token_floor,
+            "backup": summary,
+            "keys_without_ttl": [{"tenant": tenant, "name": name} for tenant, name in made.keys_without_ttl()],
+            "warnings": warnings,
+        }
+        print_json(result)
     else:
         _describe(made, summary, formation, closed_ms)
     return Exit.OK
@@ -131,8 +139,10 @@ def _warnings(summary: Summary, closed_ms: int, *, rerun_windows: bool) -> list[
             f"--closed-for is shorter than a lease in the backup ({duration(summary.longest_lease_ms)}): unless the "
             "old cluster has been stopped for the difference, two clients can hold the same lock"
         )
+    if summary.redis_keys:
+        warnings.append(f"Redis keys created or extended after {taken} are protected only while the cluster is closed")
     if summary.slots_missing:
-        warnings.append(f"the backup lacks {summary.slots_missing} slots, whose marks are lost")
+        warnings.append(f"the backup lacks {summary.slots_missing} slots, whose marks and Redis keys are lost")
     if summary.taken_ms > time.time() * 1000 + 1000:
         warnings.append("the backup is from the future: if this machine's clock is behind, fencing tokens can fall")
     return warnings
@@ -144,3 +154,7 @@ def _describe(made: Restore, summary: Summary, formation: Path, closed_ms: int) 
     print(f"after it has started, the cluster grants nothing for {duration(closed_ms)}")
     print(f"start each node with its whole directory in {formation.parent}, and the routers with {formation}")
     print("if the cluster uses TLS, it needs new certificates (holdfast certs)")
+    if keys := made.keys_without_ttl():
+        print("these Redis keys have no TTL, and stay until they are deleted or broken (holdfast break --now):")
+        for tenant, name in keys:
+            print(f"  {tenant}  {printable(name)}")

@@ -1,8 +1,8 @@
-"""Finds the marks of each slot in a backup, whichever snapshot they are in.
+"""Finds the marks and Redis keys of each slot in a backup, whichever snapshot they are in.
 
 The snapshots of a running cluster contain each slot exactly once. Those from data directories or an earlier backup are
 from different times, so a slot that has moved may be in several of them, only in an export, or in none. Memory does not
-grow with the number of marks, except for the one slot whose versions are being merged.
+grow with the number of rows, except for the one slot whose versions are being merged.
 """
 
 from __future__ import annotations
@@ -19,12 +19,13 @@ from holdfast.protocol.levels import CLIENTS_PER_SECOND_BITS, DELEGATING, TOKENS
 from holdfast.protocol.limits import SLOTS
 
 from ..machine import META_GROUP
-from ..machine.move_records import MovedMark, MoveState, decode_import
+from ..machine.move_records import MovedKey, MovedMark, MoveState, decode_import
 from ..machine.rows import OFFER
-from ..machine.snapshot import HISTORY, LOCKS, MOVES, GlobalsRow, LockRow, MarkRow, TenantRow
+from ..machine.snapshot import HISTORY, LOCKS, MOVES, GlobalsRow, HoldRow, LockRow, MarkRow, TenantRow
 from ..machine.snapshot_writer import CHUNK_ROWS
 from .decoding import decode_locks, decode_piece, decoding, read_globals
 from .file import Backup, Part
+from .keys import live_keys, recency, revoked
 
 _decode_moves: Final = decoder(MoveState)
 
@@ -76,7 +77,7 @@ class _Source:
     survey: Survey
     last_orders: Counter[int]
     """The highest position of an offer of each tenant."""
-    exported: list[MovedMark] | None = None
+    exported: list[MovedMark | MovedKey] | None = None
 
 
 class Contents:
@@ -108,8 +109,8 @@ class Contents:
         if not survey.moves.exported:
             return
         export = decode_import(survey.moves.exported)
-        marks = [row for row in export.rows if isinstance(row, MovedMark)]
-        source = _Source(survey, Counter(dict.fromkeys((mark.tenant for mark in marks), len(marks))), marks)
+        rows = [row for row in export.rows if isinstance(row, MovedMark | MovedKey)]
+        source = _Source(survey, Counter(dict.fromkeys((row.tenant for row in rows), len(rows))), rows)
         for slot in survey.provides(export.slots):
             if not self.has_arrived(slot, export.move):
                 self._sources[slot].append(source)
@@ -143,13 +144,13 @@ class Contents:
             yield tenant, self._backup.chunk_at(offset)
 
     def marks_of(self, group: int) -> GroupMarks:
-        """Return the marks in the slots that the table gives to ``group``."""
+        """Return the marks and keys in the slots that the table gives to ``group``."""
         slots = {slot: self._sources[slot] for slot, owner in enumerate(self._owners) if owner == group}
         return GroupMarks(self._backup, self.survey_of(group), slots)
 
 
 class GroupMarks:
-    """The marks that belong to one group, with times on that group's clock.
+    """The marks and keys that belong to one group, with times on that group's clock.
 
     The offers from the group's own snapshot keep their positions, and those from elsewhere follow.
     """
@@ -167,7 +168,7 @@ class GroupMarks:
             self.last_orders = self.last_orders + source.last_orders
 
     def __iter__(self) -> Iterator[tuple[int, list[LockRow]]]:
-        """Yield a slot and some of its rows that have marks. Only their tenants, names and marks count."""
+        """Yield a slot and some of its rows that have marks or a key, without anything that belongs to a client."""
         for slot, sources in self._slots.items():
             batches = (rows for source in sources for rows in self._rows(source, slot))
             for rows in batches if len(sources) == 1 else _merged(batches):
@@ -182,24 +183,32 @@ class GroupMarks:
         for offset in source.survey.locks.get(slot, ()):
             with decoding(self._backup, source.survey.part.group):
                 found = decode_locks(decode_piece(self._backup.chunk_at(offset))[2])
-            rows = [row for row in found if row.marks]
+            rows = []
+            for row in found:
+                keys = [revoked(key, self.clock) for key in live_keys(row, slot, source.survey.clock)]
+                if keys or row.marks:
+                    rows.append(_kept_row(row.tenant, row.name, row.marks, keys))
             if later_ms or before:
                 _shift(rows, later_ms, before)
             yield rows
 
-    def _exported(self, marks: list[MovedMark], slot: int, before: Counter[int]) -> list[LockRow]:
+    def _exported(self, moved: list[MovedMark | MovedKey], slot: int, before: Counter[int]) -> list[LockRow]:
         rows = []
-        for position, mark in enumerate(marks, start=1):
-            if mark.slot == slot:
-                until = self.clock + mark.remaining_ms if mark.remaining_ms else 0
-                order = before[mark.tenant] + position if mark.kind == OFFER else 0
-                rows.append(free_row(mark.tenant, mark.name, (MarkRow(mark.kind, mark.value, until, order),)))
+        for position, row in enumerate(moved, start=1):
+            if row.slot != slot:
+                continue
+            if isinstance(row, MovedKey):
+                rows.append(_kept_row(row.tenant, row.name, (), [revoked(row, self.clock)]))
+            else:
+                until = self.clock + row.remaining_ms if row.remaining_ms else 0
+                order = before[row.tenant] + position if row.kind == OFFER else 0
+                rows.append(_kept_row(row.tenant, row.name, (MarkRow(row.kind, row.value, until, order),), []))
         return rows
 
 
-def free_row(tenant: int, name: str, marks: tuple[MarkRow, ...]) -> LockRow:
-    """Return the row of a lock that has marks, and neither holders nor waiters."""
-    return LockRow(tenant, name, 0, 0, [], [], marks)
+def _kept_row(tenant: int, name: str, marks: tuple[MarkRow, ...], keys: list[HoldRow]) -> LockRow:
+    """Return the row of a lock that has nothing but marks and at most one key."""
+    return LockRow(tenant, name, 0, 0, keys, [], marks)
 
 
 def _shift(rows: list[LockRow], later_ms: int, orders_before: Counter[int]) -> None:
@@ -218,13 +227,16 @@ def rank(mark: MarkRow) -> tuple[int, float]:
 
 
 def _merged(batches: Iterable[list[LockRow]]) -> Iterator[list[LockRow]]:
-    """Yield one row for each name, with the higher version of each of its marks."""
+    """Yield one row for each name, with the higher version of each of its marks and the latest version of its key."""
     names: dict[tuple[int, str], dict[int, MarkRow]] = {}
+    keys: dict[tuple[int, str], list[HoldRow]] = {}
     for rows in batches:
         for row in rows:
+            versions = keys.get((row.tenant, row.name), []) + row.holders
+            keys[row.tenant, row.name] = sorted(versions, key=recency)[-1:]
             marks = names.setdefault((row.tenant, row.name), {})
             for mark in row.marks:
                 marks[mark.kind] = max(marks.get(mark.kind, mark), mark, key=rank)
-    rows = [free_row(*name, tuple(marks[kind] for kind in sorted(marks))) for name, marks in names.items()]
+    rows = [_kept_row(*name, tuple(marks[kind] for kind in sorted(marks)), keys[name]) for name, marks in names.items()]
     for at in range(0, len(rows), CHUNK_ROWS):
         yield rows[at : at + CHUNK_ROWS]

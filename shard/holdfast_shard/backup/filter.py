@@ -1,8 +1,9 @@
 """Builds a lock group's first snapshot in a restored cluster from the contents of a backup.
 
-Marks, history and usage totals are kept. Everything that belongs to a client is dropped: holds, waiters, lock delays,
-sessions, responses, request ids, descriptions of processes, and the backlog of work on them. So are pauses, exports and
-the numbers of moves. The marks are read twice, one chunk at a time, so memory does not grow with their number.
+Marks, Redis keys, history and usage totals are kept. Everything that belongs to a client is dropped: holds, waiters,
+lock delays, sessions, responses, request ids, descriptions of processes, and the backlog of work on them. So are
+pauses, exports and the numbers of moves. The rows are read twice, one chunk at a time, so memory grows only with the
+number of keys without a TTL.
 """
 
 from __future__ import annotations
@@ -15,7 +16,9 @@ from holdfast.protocol.levels import CLIENTS_PER_SECOND_BITS, TOKENS_PER_SECOND_
 
 from ..machine.rows import OFFER
 from ..machine.snapshot import GLOBALS, LOCKS, GlobalsRow, Head, LockRow, MarkRow, TenantRow
-from .contents import Contents, free_row
+from ..machine.timers import NEVER
+from .contents import Contents
+from .keys import deadline_of
 
 
 def is_unlisted(mark: MarkRow) -> bool:
@@ -24,7 +27,7 @@ def is_unlisted(mark: MarkRow) -> bool:
 
 
 class RestoredGroup:
-    """A lock group of the new cluster. The constructor counts the marks in the slots that the table gives it."""
+    """A lock group of the new cluster. The constructor counts the rows in the slots that the table gives it."""
 
     def __init__(self, contents: Contents, group: int) -> None:
         self._contents = contents
@@ -32,14 +35,17 @@ class RestoredGroup:
         self._marks = contents.marks_of(group)
         self.clock = self._marks.clock
         """The group clock. The restored group continues it, so every mark keeps the time that it had left."""
-        self.marks: Counter[int] = Counter()
-        """The number of marks of each tenant."""
-        self._unlisted: Counter[int] = Counter()
-        """The number of each tenant's offers whose locks were not free."""
+        self.held: Counter[int] = Counter()
+        """The number of marks and keys of each tenant."""
+        self.without_ttl: list[tuple[int, str]] = []
+        """The tenant and name of each key that never expires."""
+        self._unnumbered: Counter[int] = Counter()
+        """The number of each tenant's rows that get a new arrival number."""
         for _, rows in self._marks:
             for row in rows:
-                self.marks[row.tenant] += len(row.marks)
-                self._unlisted[row.tenant] += sum(map(is_unlisted, row.marks))
+                self.held[row.tenant] += len(row.marks) + len(row.holders)
+                self._unnumbered[row.tenant] += len(row.holders) or sum(map(is_unlisted, row.marks))
+                self.without_ttl += [(row.tenant, row.name) for key in row.holders if deadline_of(key) == NEVER]
 
     def chunks(self, head: Head, shares: Mapping[int, QuotaShare]) -> Iterator[bytes]:
         """Yield the chunks of the group's first snapshot, which has the header ``head``.
@@ -57,7 +63,7 @@ class RestoredGroup:
 
     def _tenant_row(self, share: QuotaShare, stamp: int) -> TenantRow:
         row = TenantRow(share, stamp << TOKENS_PER_SECOND_BITS, stamp << CLIENTS_PER_SECOND_BITS, 0)
-        row.last_order = self._marks.last_orders[share.tenant] + self._unlisted[share.tenant]
+        row.last_order = self._marks.last_orders[share.tenant] + self._unnumbered[share.tenant]
         survey = self._contents.survey_of(self._group)
         old = None if survey is None else survey.tenants.get(share.tenant)
         if old is not None:
@@ -66,10 +72,18 @@ class RestoredGroup:
 
 
 def _enlisted(rows: Iterable[LockRow], tenants: Container[int], last_orders: Counter[int]) -> Iterator[LockRow]:
-    """Yield the rows of these tenants as free locks. Offers that were being worked on go behind the others."""
+    """Yield the rows of these tenants. Offers that were being worked on go behind the others, unless a key still
+    holds their lock."""
     for row in rows:
-        if row.tenant in tenants:
-            for mark in filter(is_unlisted, row.marks):
+        if row.tenant not in tenants:
+            continue
+        for key in row.holders:
+            last_orders[row.tenant] += 1
+            key.lease.number = last_orders[row.tenant]
+        for mark in row.marks:
+            if row.holders:
+                mark.order = 0
+            elif is_unlisted(mark):
                 last_orders[row.tenant] += 1
                 mark.order = last_orders[row.tenant]
-            yield free_row(row.tenant, row.name, row.marks)
+        yield row

@@ -89,6 +89,12 @@ class Restore:
         """A fencing token above those of the old cluster and below those of the new one."""
         return self._stamp << TOKENS_PER_SECOND_BITS
 
+    def keys_without_ttl(self) -> list[tuple[str, str]]:
+        """Return the tenant id and lock name of each Redis key that stays until it is deleted or broken."""
+        ids = {tenant.number: tenant.id for tenant in self._meta.record.tenants}
+        found = (key for group in self._groups.values() for key in group.without_ttl)
+        return sorted((ids[number], name) for number, name in found if number in ids)
+
     def _first_stamp(self) -> int:
         """Return a timestamp above those of all tokens and client numbers that the old cluster has issued."""
         stamp = stamp_of(self._now_ms / 1000)
@@ -206,17 +212,17 @@ def _directory(out: Path, node: int) -> Path:
 
 
 def _split(tenant: Tenant, groups: Mapping[int, RestoredGroup], drained: Container[int]) -> Iterator[ShareRow]:
-    """Yield a tenant's first quota shares. Each covers its group's marks, and the rest of the quota is split evenly.
+    """Yield a tenant's first quota shares. Each covers its group's marks and keys, and the rest is split evenly.
 
-    If the marks exceed the quota, no group gets a share until they fit, as after the quota has been lowered. A
+    If those rows exceed the quota, no group gets a share until they fit, as after the quota has been lowered. A
     drained group gets only sessions.
     """
     quotas, users = tenant.quotas, [group for group in groups if group not in drained]
-    spare = quotas.held - sum(each.marks[tenant.number] for each in groups.values())
+    spare = quotas.held - sum(each.held[tenant.number] for each in groups.values())
     evenly = (even_split(total, len(users)) for total in (max(spare, 0), quotas.waiters))
     for_locks = dict(zip(users, zip(*evenly, strict=True), strict=True))
     for (group, restored), sessions in zip(groups.items(), even_split(quotas.sessions, len(groups)), strict=True):
-        marks, (held, waiters) = restored.marks[tenant.number], for_locks.get(group, (0, 0))
-        reserved = (marks + held, waiters, sessions)
+        kept, (held, waiters) = restored.held[tenant.number], for_locks.get(group, (0, 0))
+        reserved = (kept + held, waiters, sessions)
         target = reserved if spare >= 0 else (0, waiters, sessions)
-        yield ShareRow(tenant.number, group, GENESIS_VERSION, GENESIS_VERSION, target, reserved, (marks, 0, 0), NOTHING)
+        yield ShareRow(tenant.number, group, GENESIS_VERSION, GENESIS_VERSION, target, reserved, (kept, 0, 0), NOTHING)

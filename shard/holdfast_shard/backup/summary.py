@@ -12,6 +12,7 @@ from holdfast.protocol.tenants import OPERATOR
 from ..formation import unpack_slots
 from ..machine import snapshot
 from ..machine.snapshot import SessionRow
+from ..machine.timers import NEVER
 from .contents import Contents
 from .decoding import decode_locks, decode_piece, decoding, read_meta
 from .file import Backup
@@ -36,9 +37,10 @@ class Summary(msgspec.Struct, frozen=True):
     keys: int
     """The number of API keys, including those of the operator."""
     marks: int
+    redis_keys: int
     longest_lease_ms: int
     """The longest TTL of a session or remaining time of another lease, plus its lock delay. It is at least the time for
-    which the cluster was still closed after a restore."""
+    which the cluster was still closed after a restore. Redis keys without a TTL do not count."""
     slots_missing: int
     """The number of slots that are in no snapshot and in no unfinished export."""
 
@@ -59,6 +61,10 @@ def summarize(backup: Backup) -> Summary:
             lease_ms = _longest_lease_ms(backup.chunks(part), head.clock_ms)
         # While a restored group is closed, holders of the cluster before it may still rely on their leases.
         longest_ms = max(longest_ms, lease_ms, head.restored.closed_until - head.clock_ms)
+    marks = redis_keys = 0
+    for row in (row for group in set(owners) for _, rows in contents.marks_of(group) for row in rows):
+        marks += len(row.marks)
+        redis_keys += len(row.holders)
     return Summary(
         file=str(backup.path),
         cluster=backup.cluster,
@@ -68,7 +74,8 @@ def summarize(backup: Backup) -> Summary:
         groups=len(backup.parts) - 1,
         tenants=sum(tenant.number != OPERATOR for tenant in record.tenants),
         keys=sum(len(tenant.keys) for tenant in record.tenants),
-        marks=sum(len(row.marks) for group in set(owners) for _, rows in contents.marks_of(group) for row in rows),
+        marks=marks,
+        redis_keys=redis_keys,
         longest_lease_ms=longest_ms,
         slots_missing=len(contents.missing),
     )
@@ -87,7 +94,7 @@ def _longest_lease_ms(chunks: Iterator[bytes], clock_ms: int) -> int:
         elif kind == snapshot.LOCKS:
             for lock in decode_locks(rows):
                 for hold in lock.holders:
-                    if hold.lease.plain is not None:
+                    if hold.lease.plain is not None and hold.lease.plain[0] != NEVER:
                         longest_ms = max(longest_ms, hold.lease.plain[0] - clock_ms + hold.lock_delay)
                     elif hold.lock_delay:
                         session = (lock.tenant, hold.lease.client, hold.lease.number)

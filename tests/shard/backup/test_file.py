@@ -145,7 +145,7 @@ def test_snapshots_that_are_newer_or_invalid_are_rejected(tmp_path: Path) -> Non
 def test_sample_of_version_1_is_read_whole() -> None:
     assert msgspec.structs.asdict(summary_of(SAMPLE)) == {
         "file": str(SAMPLE), "cluster": "ffca9ff0e919a0f4", "level": 5, "taken_ms": TAKEN_MS,
-        "bytes": SAMPLE.stat().st_size, "groups": 2, "tenants": 1, "keys": 2, "marks": 6,
+        "bytes": SAMPLE.stat().st_size, "groups": 2, "tenants": 1, "keys": 2, "marks": 6, "redis_keys": 0,
         "longest_lease_ms": 30_000, "slots_missing": 0,
     }  # fmt: skip
     history = History()

@@ -10,6 +10,7 @@ from holdfast.protocol.backup import AUDIT_ACTION
 from holdfast.protocol.changes import Note
 from holdfast.protocol.frames import Kind, MarkKind, Options, Status, encode
 from holdfast.protocol.names import slot_of
+from holdfast.protocol.redis_keys import FOREVER
 from holdfast.protocol.tenants import OPERATOR
 from holdfast_shard.backup.directories import Survivors
 from holdfast_shard.backup.file import Backup, BackupWriter
@@ -19,7 +20,9 @@ from holdfast_shard.machine import Genesis, LockMachine, MetaMachine
 from holdfast_shard.machine.move_records import MoveStatus, PauseSlots
 from holdfast_shard.machine.slot_moves import Move, MoveEnd
 from tests.shard.backup.history import TAKEN_MS, History
+from tests.shard.machine import invariants
 from tests.shard.machine.driver import Cluster
+from tests.shard.machine.key_driver import create, state, update
 
 GATE, WINDOW, OFFER = MarkKind.GATE, MarkKind.WINDOW, MarkKind.OFFER
 SAMPLE = Path(__file__).with_name("version-1-moving.backup")
@@ -120,6 +123,32 @@ def test_higher_of_two_marks_wins(tmp_path, history) -> None:
     target.mark(name, WINDOW, 5)
     new = rescue(tmp_path, stale, history.store(tmp_path / "recent", 2, groups=(2,)))
     assert (new.marks(name), new.held()) == ({1: {GATE: 8, WINDOW: 900}}, {1: 2, 2: 0})
+
+
+def test_later_of_two_redis_keys_wins(tmp_path, history) -> None:
+    (name,) = history.names(1, 1)
+    create(history.groups[1].client(), name, b"old", FOREVER)
+    stale = history.store(tmp_path / "stale", 1, groups=(0, 1))
+    history.move(1, 1, 2, name)
+    update(history.groups[2].client(), name, 1, b"new", ttl=5000)
+    new = rescue(tmp_path, stale, history.store(tmp_path / "recent", 2, groups=(2,)))
+    [holder] = new.groups[1].client().view(name).holders
+    assert (holder.metadata, holder.remaining_ms, new.held()) == (b"new", 5000, {1: 1, 2: 0})
+
+
+@pytest.mark.parametrize("is_imported", [False, True])
+def test_moving_redis_keys_are_restored_with_their_remaining_time(tmp_path, history, is_imported) -> None:
+    names, source = history.names(1, 2), history.groups[1]
+    history.groups[2].pass_time(500_000)
+    for name, ttl in zip(names, (60_000, FOREVER), strict=True):
+        create(source.client(), name, ttl=ttl)
+    source.pass_time(20_000)
+    history.export(1, 1, *names)
+    if is_imported:
+        history.step(2, source.machine.exported)
+    group = Restored(history.back_up(tmp_path / "file")).groups[1]
+    assert [state(group.client(), name).remaining_ms for name in names] == [40_000, FOREVER]
+    invariants.check(group.machine)
 
 
 def test_export_that_the_source_has_kept_does_not_bring_back_work_done_since(tmp_path, history) -> None:

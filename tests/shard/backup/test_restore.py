@@ -14,6 +14,7 @@ from msgspec.structs import replace
 from holdfast.protocol.frames import Kind, MarkKind, Options, QuotaShare, Status
 from holdfast.protocol.levels import NEWEST, OLDEST, TOKENS_PER_SECOND_BITS, stamp_of
 from holdfast.protocol.names import slot_of
+from holdfast.protocol.redis_keys import FOREVER, KeyType, KeyView
 from holdfast_shard.backup.file import Backup, BackupWriter, Part
 from holdfast_shard.backup.restore import Restore
 from holdfast_shard.backup.summary import summarize
@@ -27,7 +28,9 @@ from holdfast_shard.formation import (
 )
 from holdfast_shard.machine import META_GROUP, Control, LockMachine, MetaMachine, build_entry
 from holdfast_shard.raft.disk import DiskFull
+from tests.shard.machine import invariants
 from tests.shard.machine.driver import PLENTY, Client, Cluster, Op, frame, section
+from tests.shard.machine.key_driver import create, delete, found, state, update
 
 GATE, WINDOW, OFFER = MarkKind.GATE, MarkKind.WINDOW, MarkKind.OFFER
 TAKEN_MS = 1_850_000_000_000
@@ -126,6 +129,29 @@ def test_restore_drops_all_that_belongs_to_clients_and_keeps_history_and_totals(
     assert old.acquire("other").status == Status.UNREGISTERED
     assert [new.acquire(name).status for name in ("held", "delayed")] == [Status.OK] * 2
     assert new.acquire("past", request=bytes(16)).status == Status.OK
+
+
+def test_restore_keeps_redis_keys_revoked_and_lists_those_without_a_ttl(cluster: Machines) -> None:
+    old = cluster.first.client()
+    for name, ttl in (("ended", 1000), ("orders/1", 9000), ("forever", FOREVER)):
+        create(old, name, ttl=ttl)
+    old.mark("orders/1", OFFER)
+    cluster.first.pass_time(1000)
+    with Backup(cluster.back_up()) as backup:
+        summary = summarize(backup)
+    assert (summary.redis_keys, summary.marks, summary.longest_lease_ms) == (2, 1, 8000)
+    assert [name for _, name in cluster.restore(opened=False).keys_without_ttl()] == ["forever"]
+    group, new = cluster.first, cluster.first.client()
+    invariants.check(group.machine)
+    assert (create(new, "ended").status, group.machine.usage_of(1)[0]) == (Status.MOVED, 3)
+    assert found(update(new, "orders/1", ttl=60_000, was=b"v")) == KeyView(KeyType.FOREIGN, b"", 8000)
+    group.pass_time(7999)
+    assert (create(new, "ended").status, claim(new, wait=9000).status) == (Status.OK, Status.QUEUED)
+    group.pass_time(1)
+    assert group.granted() == ["orders/1"]
+    assert state(new, "forever") == KeyView(KeyType.FOREIGN, b"", FOREVER)
+    assert delete(new, "forever", was=b"v").status == create(new, "forever").status == Status.OK
+    invariants.check(group.machine)
 
 
 def test_group_postpones_grants_and_marks_until_its_clock_has_counted_the_closed_time(cluster: Machines) -> None:
