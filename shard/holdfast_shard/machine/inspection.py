@@ -175,7 +175,7 @@ class Inspection:
             isinstance(hold, DelegatedHold), caller, bool(hold.order), process,
         )  # fmt: skip
         if hold.key_type:
-            view.key_type, view.deadline = hold.key_type, shown_deadline(hold)
+            view.lease, view.key_type, view.deadline = 0, hold.key_type, shown_deadline(hold)
             view.remaining_ms = min(view.remaining_ms, KEY_TTL_MS_MAX)
         return view
 

@@ -140,7 +140,7 @@ class Moves:
 
     def _pins(self, lock: Lock) -> bool:
         key = lock.key
-        if key is not None and lock.queue is None:
+        if key is not None and lock.queue is None and lock.name not in lock.tenant.wanted:
             return self._lock_table.is_over(key)  # A live key moves with its slot.
         return not self._lock_table.is_free(lock)
 

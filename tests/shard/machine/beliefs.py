@@ -141,6 +141,8 @@ class Beliefs:
         elif asked.kind in (Kind.RELEASE, Kind.FINISH):
             # Any client with the token may release the hold, unless a lock object relies on it.
             self._forget_token(tenant, asked, client)
+        elif asked.kind == Kind.CREATE and status == Status.OK:
+            self._forget_token(tenant, asked, client)
         elif asked.kind == Kind.SETTLE and status == Status.OK and first:
             self._settled(tenant, asked, client)
         elif asked.kind == Kind.RENEW and asked.options.session and status == Status.OK:

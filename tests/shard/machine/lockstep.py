@@ -34,6 +34,7 @@ from holdfast.protocol.frames import (
 from holdfast.protocol.levels import COORDINATING, STAMP_MIN
 from holdfast.protocol.limits import DELEGATED_TOKENS_MAX, FREED_PER_ENTRY_MAX, SLOTS
 from holdfast.protocol.names import slot_of
+from holdfast.protocol.redis_keys import FOREVER
 from holdfast_shard.machine import Control, EntryResult, Genesis, LockMachine, build_entry
 from holdfast_shard.machine.move_records import (
     EndOldClaims,
@@ -243,6 +244,12 @@ class World:
                 op.lease = step.lease
                 holders = [hold.token for hold in self.reference.holders((caller.tenant, name))]
                 op.token = back_in(holders or tokens if step.back < 2 else tokens, step.back)
+            case Kind.CREATE:
+                op.token = back_in(tokens, step.back - 1) if step.back else 0
+            case Kind.UPDATE:
+                key = self.reference.key((caller.tenant, name))
+                op.token = (0, min(key.lease.deadline, FOREVER) if key else 1, -1)[step.lease]
+                op.lease = back_in(tokens, step.back - 1) if step.back else 0
             case Kind.RENEW:
                 op.token = back_in(tokens, step.back)
             case Kind.SETTLE:
@@ -418,6 +425,9 @@ class World:
         assert set(machine.tenant_numbers()) == known, "a tenant that is gone leaves no row"
         due, true = machine.due_ms(), reference.due()
         assert (due is None) == (true is None)
+        if true is not None and true <= reference.clock:  # A deleted tenant waits for its keys to be freed.
+            assert machine.backlog
+            return
         assert due is None or true is None or reference.clock < due <= true, "the next deadline is never slept through"
 
     def _look(self, step: Look) -> None:

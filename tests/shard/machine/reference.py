@@ -34,6 +34,7 @@ from holdfast.protocol.limits import (
     ANSWERS_PER_CLIENT_MAX,
     CACHE_TTL_MS_MAX,
     DELEGATED_TOKENS_MAX,
+    KEY_TTL_MS_MAX,
     MARK_TTL_MS_MAX,
     METADATA_BYTES_MAX,
     SESSION_ID_BYTES,
@@ -44,6 +45,7 @@ from holdfast.protocol.names import slot_of, tag_of
 from holdfast_shard.machine import Control, Genesis
 from holdfast_shard.machine.move_records import decode_move_step
 from tests.shard.machine.reference_book import Book
+from tests.shard.machine.reference_keys import Keys
 from tests.shard.machine.reference_moves import Moving
 from tests.shard.machine.reference_requests import (
     Asked,
@@ -181,6 +183,7 @@ class Reference(Book):
             Kind.RENEW: self._renew, Kind.SETTLE: self._settle_hold,
             Kind.MARK: self._mark, Kind.WITHDRAW: self._withdraw, Kind.UNMARK: self._unmark, Kind.CLAIM: self._claim,
             Kind.PROCLAIM: self._proclaim, Kind.FINISH: self._finish, Kind.SEAL: self._seal,
+            Kind.CREATE: Keys(self).create, Kind.UPDATE: Keys(self).update,
         }.get(Kind(asked.kind))  # fmt: skip
         since = 5 if asked.kind >= Kind.FINISH else 4 if asked.kind >= Kind.MARK else 3 * (asked.kind == Kind.SETTLE)
         if operation is None or self.level < since:
@@ -306,7 +309,7 @@ class Reference(Book):
             self.release_dead(hold)
             return NOT_HELD
         lease = hold.lease
-        if hold.mode == Mode.CACHE:
+        if hold.mode == Mode.CACHE or hold.key_type:
             return INVALID
         if hold.last_token and not hold.revocation:
             self.recall(hold)
@@ -330,7 +333,7 @@ class Reference(Book):
         if lease.session and not (by_id and lease.session == by_id[:16]):
             return INVALID
         if hold.revocation:
-            return (Status.CHANGED, 0, hold.revocation[1] - self.clock, [hold.revocation[0], hold.revocation_text])
+            return self._revoked(hold)
         if lease.client is client:
             hold.kept = None
         elif hold.believed and self.level >= 3 and (hold.kept is None or hold.kept[0] != client.number):
@@ -339,6 +342,9 @@ class Reference(Book):
         ttl = min(asked.ttl, self.quota_share(client.tenant).ttl_ms)
         lease.deadline = max(lease.deadline, self.clock + ttl)
         return (Status.OK, hold.token, lease.deadline - self.clock, None)
+
+    def _revoked(self, hold: Hold) -> Answer:
+        return (Status.CHANGED, 0, hold.revocation[1] - self.clock, [hold.revocation[0], hold.revocation_text])
 
     # Releasing.
 
@@ -357,7 +363,9 @@ class Reference(Book):
         if hold.last_token and not hold.revocation and is_foreign:
             self.recall(hold)
             return ASK_AGAIN
-        if hold.believed and is_foreign and not (self.level >= 5 and asked.lease == BY_HOLDER):
+        if self.never_ends(name):
+            return INVALID
+        if hold.key_type or (hold.believed and is_foreign and not (self.level >= 5 and asked.lease == BY_HOLDER)):
             is_keeper = hold.kept is not None and hold.kept[0] == client.number and not for_other
             until = hold.kept[1] if hold.kept is not None and is_keeper else hold.lease.deadline
             if until > self.clock:
@@ -385,6 +393,8 @@ class Reference(Book):
         if victims and self.unsettled(name):
             self.recall(victims[0])
             return ASK_AGAIN
+        if victims and self.never_ends(name) and not asked.options.now:
+            return INVALID
         for hold in victims:
             (self.break_now if asked.options.now else self.revoke)(hold, Reason.FORCED, asked.options.reason)
         if not victims:
@@ -440,8 +450,8 @@ class Reference(Book):
         if self.is_over(hold):
             self.release_dead(hold)
             return NOT_HELD
-        if hold.revocation:
-            return (Status.CHANGED, 0, hold.revocation[1] - self.clock, [hold.revocation[0], hold.revocation_text])
+        if hold.key_type or hold.revocation:
+            return INVALID if hold.key_type else self._revoked(hold)
         if hold.last_token:
             hold.token, hold.last_token, hold.answer_until = asked.token, 0, 0
             hold.since = max(hold.since, self.clock - max(asked.ttl, 0))
@@ -468,8 +478,8 @@ class Reference(Book):
         if wrong is not None:
             return wrong
         hold = self._living((client.tenant, asked.name), asked.token)
-        if hold is None or hold.revocation or hold.lease.revoked:
-            return NOT_HELD
+        if hold is None or hold.key_type or hold.revocation or hold.lease.revoked:
+            return INVALID if hold and hold.key_type else NOT_HELD
         if hold.last_token:
             self.recall(hold)
             return ASK_AGAIN
@@ -507,7 +517,7 @@ class Reference(Book):
         if not good_name(asked.name):
             return INVALID
         offer = self.mark(name, MarkKind.OFFER)
-        if not (self._living(name, asked.token) if asked.token else offer):
+        if not (self._living(name, asked.token) and not self.key(name) if asked.token else offer):
             return NOT_HELD
         if offer is not None:
             if 0 < asked.token <= offer.value:
@@ -522,7 +532,7 @@ class Reference(Book):
         if asked.lease == MarkKind.WINDOW and not (0 <= window <= TOKEN_MAX and 0 <= asked.ttl <= MARK_TTL_MS_MAX):
             return INVALID
         hold = self._living(name, asked.token)
-        if hold is None:
+        if hold is None or hold.key_type:
             return NOT_HELD
         if hold.last_token and not hold.revocation:
             self.recall(hold)
@@ -761,12 +771,13 @@ class Reference(Book):
     def _obstacle(self, name: Name, ahead: int) -> list[int]:
         """Return [waiters ahead, ms until the first holder's lease expires, ms of lock delay left]."""
         first = min((self.ends(hold) for hold in self.holders(name)), default=self.clock)
-        return [ahead, max(first - self.clock, 0), max(self.closed.get(name, 0) - self.clock, 0)]
+        return [ahead, min(max(first - self.clock, 0), KEY_TTL_MS_MAX), max(self.closed.get(name, 0) - self.clock, 0)]
 
     def _steal(self, name: Name, client: Client, session: Lease | None, asked: Asked) -> Answer:
         holders, held_max = self.holders(name), self.quota_share(client.tenant).held
         if not asked.options.now:
-            answer = self._queue(name, client, session, asked, asked.wait or WAIT_MS_MAX)
+            wait = asked.wait or WAIT_MS_MAX
+            answer = INVALID if self.never_ends(name) else self._queue(name, client, session, asked, wait)
             for hold in holders if answer[0] == Status.QUEUED else []:
                 self._note_steal(name, asked.options, robs=not hold.revocation)
                 self.revoke(hold, Reason.STOLEN, asked.options.reason)

@@ -80,6 +80,12 @@ class Book:
     def holders(self, name: Name) -> list[Hold]:
         return [hold for hold in self.holds if hold.name == name]
 
+    def key(self, name: Name) -> Hold | None:
+        return next((hold for hold in self.holders(name) if hold.key_type), None)
+
+    def never_ends(self, name: Name) -> bool:
+        return any(hold.lease.deadline == inf for hold in self.holders(name))
+
     def queue(self, name: Name) -> list[Waiter]:
         return [waiter for waiter in self.waiters if waiter.name == name]
 
@@ -152,7 +158,7 @@ class Book:
         ]
         times += [until for until in self.closed.values() if until > self.clock]
         times += [int(mark.until) for mark in self.marks if mark.until < inf]
-        return min(times, default=None)
+        return min((time for time in times if time < inf), default=None)
 
     def backlog(self) -> bool:
         return any(item in self.leases or item in self.holds or item in self.waiters for item in self.over)
@@ -170,13 +176,16 @@ class Book:
                 client.seen = clock
             else:
                 self.clients.remove(client)
+        doomed: list[Lease] = []
         for tenant in [tenant for tenant, when in self.gone.items() if when + CLIENT_IDLE_MS <= clock]:
             if any(client.tenant == tenant for client in self.clients):
                 self.gone[tenant] = clock
-            else:
-                for rows in (self.gone, self.allotted, self.tokens, self.client_numbers, self.diaries):
-                    rows.pop(tenant, None)
-                self.marks = [mark for mark in self.marks if mark.name[0] != tenant]
+                continue
+            self.marks = [mark for mark in self.marks if mark.name[0] != tenant]
+            keys = [lease for lease in self.leases if lease.client.tenant == tenant]
+            doomed += sorted(keys, key=lambda lease: (lease.deadline, lease.number))
+            for rows in () if keys else (self.gone, self.allotted, self.tokens, self.client_numbers, self.diaries):
+                rows.pop(tenant, None)
         for times in (self.ended_requests, self.robberies):
             for key in [key for key, when in times.items() if when + REQUEST_ID_MS <= clock]:
                 del times[key]
@@ -189,6 +198,7 @@ class Book:
             ((hold.revocation[1], 2, hold.name[0], hold.lease.client.number, hold.token), hold)
             for hold in self.holds
             if hold.revocation is not None and hold.revocation[1] <= clock and hold not in self.over
+            if not hold.key_type
         ]
         self.over += [item for _, item in sorted(single, key=lambda pair: pair[0])]
         ended = [lease for lease in self.leases if not lease.dead and lease.deadline <= clock]
@@ -200,6 +210,8 @@ class Book:
         for _, name in opened:
             self.pass_on(name)
         self.marks = [mark for mark in self.marks if mark.until > clock]
+        for lease in doomed:
+            self.end_lease(lease, Reason.EXPIRED)
         self.settle()
 
     def settle(self) -> None:
@@ -314,7 +326,7 @@ class Book:
             self.remove_lease(lease)
 
     def lose(self, hold: Hold, reason: int, text: str = "") -> None:
-        if hold.mode == Mode.CACHE:
+        if hold.mode == Mode.CACHE or hold.key_type:
             return
         lease = hold.lease
         lease.change += 1
@@ -511,6 +523,11 @@ class Book:
         deadline = lease.deadline - waiter.asked
         self.tell(EventKind.GRANTED, lease, waiter.seq, name[1], hold.token, deadline)
         return hold
+
+    def key_lease(self, tenant: int, deadline: float) -> Lease:
+        """Open the lease of a key, which belongs to no registered client."""
+        self.leases.append(Lease(Client(0, tenant, 0), next(self.turns), deadline))
+        return self.leases[-1]
 
     def add_hold(self, hold: Hold) -> None:
         self.holds.append(hold)

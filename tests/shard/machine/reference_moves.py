@@ -12,7 +12,7 @@ from holdfast.protocol.frames import GONE, MarkKind, Mode, Reason, Status
 from holdfast.protocol.names import slot_of
 from holdfast_shard.machine.move_records import EndOldClaims, ExportSlots, ImportSlots, MoveResult, PauseSlots
 from tests.shard.machine.reference_book import Book
-from tests.shard.machine.reference_rows import Allotted, Client, Mark, Name, Waiter
+from tests.shard.machine.reference_rows import Allotted, Client, Hold, Mark, Name, Waiter
 
 
 @dataclass(slots=True)
@@ -20,6 +20,7 @@ class Away:
     """The state of one export. Its times are relative to the moment of the export."""
 
     marks: list[Mark]
+    keys: list[Hold]
     requests: list[dict[tuple[Name, bytes], int]]
 
 
@@ -67,6 +68,12 @@ class Moving:
     def _taken(self, slot: int) -> list[Name]:
         book = self._book
         names = {item.name for item in (*book.holds, *(each for each in book.waiters if not each.wants))}
+        names -= {
+            key.name
+            for key in book.holds
+            if key.key_type and not book.is_over(key) and not book.queue(key.name)
+            if not any(isinstance(claim.wants, frozenset) for claim in book.claims_for(key.name))
+        }
         return sorted(name for name in names | book.closed.keys() if slot_of(*name) == slot)
 
     def _pause_slots(self, step: PauseSlots) -> None:
@@ -99,17 +106,29 @@ class Moving:
         book.marks = [mark for mark in book.marks if mark not in marks]
         marks = [replace(mark, until=mark.until - book.clock) for mark in marks if mark.name[0] not in book.gone]
         marks.sort(key=lambda mark: (mark.name[0], book.free_since.get(mark.name, 0)))
-        self._away[slots] = Away(marks, [self._cut(times, slots) for times in (book.ended_requests, book.robberies)])
-        self.last, self._pause = MoveResult(step.move, slots, self._shift(marks, -1), stayed), (0, [], 0)
+        keys = self._cut_keys(slots)
+        requests = [self._cut(times, slots) for times in (book.ended_requests, book.robberies)]
+        self._away[slots] = Away(marks, keys, requests)
+        self.last, self._pause = MoveResult(step.move, slots, self._shift([*marks, *keys], -1), stayed), (0, [], 0)
         if slots and self._has_old_claimers():
             self.claims_to_end = step.move
+
+    def _cut_keys(self, slots: tuple[int, ...]) -> list[Hold]:
+        book = self._book
+        keys = [hold for hold in book.holds if slot_of(*hold.name) in slots]
+        for key in keys:
+            book.holds.remove(key)
+            book.leases.remove(key.lease)
+            key.since, key.lease.deadline = key.since - book.clock, key.lease.deadline - book.clock
+        keys.sort(key=lambda key: (slots.index(slot_of(*key.name)), key.name))
+        return [key for key in keys if key.name[0] not in book.gone]
 
     def _cut(self, times: dict[tuple[Name, bytes], int], slots: tuple[int, ...]) -> dict[tuple[Name, bytes], int]:
         keys = [key for key in times if slot_of(*key[0]) in slots]
         return {key: times.pop(key) - self._book.clock for key in keys}
 
-    def _shift(self, marks: list[Mark], by: int) -> dict[int, int]:
-        tenants = [mark.name[0] for mark in marks]
+    def _shift(self, rows: list[Mark | Hold], by: int) -> dict[int, int]:
+        tenants = [row.name[0] for row in rows]
         for share in map(self._book.quota_share, tenants):
             if 0 < share.version < GONE:
                 share.held = max(share.held + by, 0)
@@ -129,6 +148,13 @@ class Moving:
                 book.marks.append(replace(mark, until=book.clock + mark.until))
                 if mark.kind == MarkKind.OFFER:
                     book.free_since[mark.name] = next(book.turns)
+        for key in away.keys:
+            if key.name[0] not in book.gone:
+                key.since += book.clock
+                key.lease = book.key_lease(key.name[0], key.lease.deadline + book.clock)
+                key.revocation = key.revocation and (key.revocation[0], key.lease.deadline)
+                book.holds.append(key)
+        rows = [*away.marks, *away.keys]
         for times, moved in zip((book.ended_requests, book.robberies), away.requests, strict=True):
             times.update({key: book.clock + when for key, when in moved.items() if key[0][0] not in book.gone})
-        self.last, self._pause = MoveResult(step.move, step.slots, self._shift(away.marks, 1)), (0, [], 0)
+        self.last, self._pause = MoveResult(step.move, step.slots, self._shift(rows, 1)), (0, [], 0)

@@ -5,8 +5,9 @@ from __future__ import annotations
 from math import inf
 
 from holdfast.protocol.frames import DURATION_BUCKETS, Kind, Mode, OperationBatch, Reason, Status, Totals
-from holdfast.protocol.limits import CONTENTION_MS, ENDED_REASON_MS, LIST_PAGE_MAX
+from holdfast.protocol.limits import CONTENTION_MS, ENDED_REASON_MS, KEY_TTL_MS_MAX, LIST_PAGE_MAX
 from holdfast.protocol.names import slot_of
+from holdfast.protocol.redis_keys import FOREVER
 from tests.shard.machine.reference import ASK_AGAIN, LIMITS, Answer, Reference
 from tests.shard.machine.reference_requests import Asked, operations_of
 from tests.shard.machine.reference_rows import Client, Diary, Hold, Lease, Name
@@ -118,9 +119,10 @@ class Reads:
         lease, clock = hold.lease, self._book.clock
         leaving = hold.revocation[0] if hold.revocation else lease.revoked
         return [
-            hold.token, hold.mode, hold.permits, lease.client.number, lease.number, lease.session,
-            hold.metadata or lease.metadata, clock - hold.since, self._book.ends(hold) - clock, hold.why, leaving,
-            hold.count, hold.last_token != 0, hold.caller, hold.tree != 0, "",
+            hold.token, hold.mode, hold.permits, lease.client.number, lease.number * (not hold.key_type), lease.session,
+            hold.metadata or lease.metadata, clock - hold.since, min(self._book.ends(hold) - clock, KEY_TTL_MS_MAX),
+            hold.why, leaving, hold.count, hold.last_token != 0, hold.caller, hold.tree != 0, "", hold.key_type,
+            min(lease.deadline, FOREVER) if hold.key_type else 0,
         ]  # fmt: skip
 
     def _list(self, tenant: int, asked: Asked) -> Answer:

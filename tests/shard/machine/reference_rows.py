@@ -29,7 +29,8 @@ class Client:
 class Lease:
     client: Client
     number: int
-    deadline: int
+    deadline: float
+    """The end of the lease, which is infinite for a key without a TTL."""
     session: bytes = b""
     ttl: int = 0
     metadata: bytes = b""
@@ -77,6 +78,7 @@ class Hold:
     waited_ms: int = 0
     offer: Mark | None = None
     """The offer that the name had when it was claimed."""
+    key_type: int = 0
 
     def has(self, token: int) -> bool:
         return token == self.token or self.token <= token <= self.last_token

@@ -110,7 +110,7 @@ def test_key_without_ttl_outlives_its_client_and_a_snapshot(cluster, one) -> Non
 def test_operations_on_leases_and_tokens_cannot_change_a_key(cluster, one) -> None:
     token = create(one, "a").token
     seq, before = one.seq, state(one, "a")
-    for lease in (seq, one.view("a").holders[0].lease):
+    for lease in range(1, seq + 2):
         assert one.keepalive(lease, ttl=99_000).status == one.op(Kind.END, lease=lease).status == Status.LEASE_ENDED
     one.op(Kind.CANCEL, "a", token=seq)
     for kind in (Kind.RENEW, Kind.SETTLE, Kind.PROCLAIM):

@@ -517,9 +517,11 @@ def test_keys_move_with_their_value_token_revocation_quota_and_remaining_time(a,
     assert create(b.one, "{t}/c").status == Status.OK
 
 
-def test_waiter_behind_a_key_pins_the_slot(a) -> None:
+@pytest.mark.parametrize("is_claim", [False, True])
+def test_waiter_behind_a_key_pins_the_slot(a, is_claim) -> None:
     create(a.one, NAME)
-    a.two.acquire(NAME, wait=1000)
+    waiter = a.claim(wait=1000, options=Options(cursor=NAME)) if is_claim else a.two.acquire(NAME, wait=1000)
+    assert waiter.status == Status.QUEUED
     assert a.export().stayed == {SLOT: "pinned"}
 
 

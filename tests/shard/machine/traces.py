@@ -12,6 +12,7 @@ from random import Random
 
 from holdfast.protocol.frames import Kind, MarkKind, Mode, Options, QuotaShare
 from holdfast.protocol.levels import COORDINATING, DELEGATING, NEWEST
+from holdfast.protocol.redis_keys import FOREVER, KeyType, key_digest
 from tests.shard.machine.steps import (
     NAMES,
     PATHS,
@@ -116,6 +117,31 @@ def moving_trace(rng: Random, length: int) -> list[Step]:
         while due and rng.random() < 0.5:
             moved.append(due.pop(0))
     return moved
+
+
+def keys_trace(rng: Random, length: int) -> list[Step]:
+    """Return any other trace, with writes of Redis clients to the names that it uses."""
+    steps: list[Step] = []
+    ttls = rng.choice([[1, 300], [300, 1000, FOREVER], [60_000, FOREVER]])
+    for step in rng.choice([trace, coordinating_trace, moving_trace, moving_trace])(rng, length):
+        while isinstance(step, Do) and rng.random() < 0.3:
+            steps.append(_key_write(rng, step, ttls))
+        steps.append(step)
+    return steps
+
+
+def _key_write(rng: Random, near: Do, ttls: list[int]) -> Do:
+    values, types = [b"v", b"value"], [KeyType.STRING, KeyType.STRING, KeyType.SORTED_SET]
+    kind, request = rng.choice([Kind.CREATE, Kind.UPDATE]), b""
+    if kind == Kind.UPDATE:
+        request = rng.choice([b"", key_digest(rng.choice(types), rng.choice(values))])
+        types, ttls = [*types, 0, 0, KeyType.FREE, KeyType.FREE], [*ttls, 0]
+    if rng.random() < 0.05:
+        types, ttls = [*types, -1, 4], [*ttls, -1, 0, FOREVER - 1]
+    options = Options(mode=int(rng.choice(types)), metadata=rng.choice(values), request=request)
+    lease = rng.choice([0, 0, 1, 1, 2]) if kind == Kind.UPDATE else 0
+    back = rng.choice([0, 0, 1, 1, 2])
+    return replace(near, kind=kind, lease=lease, back=back, ttl=rng.choice(ttls), options=options)
 
 
 def _one_move(rng: Random, names: tuple[int, ...]) -> list[Step]:
