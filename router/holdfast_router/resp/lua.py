@@ -12,7 +12,9 @@ from collections.abc import Callable, Iterator, Sequence
 from itertools import chain, repeat
 from typing import Any, Final
 
-from .lua_library import GLOBALS, STRING_METHODS, UNSUPPORTED_GLOBALS, Call, to_reply
+from holdfast.protocol.errors import Rejected
+
+from .lua_library import GLOBALS, STRING_METHODS, UNSUPPORTED_GLOBALS, Call, ReplyBuilder
 from .lua_parser import Node
 from .lua_values import (
     LuaError,
@@ -60,17 +62,33 @@ class Run:
         self._command = command
         self._globals = {**GLOBALS, b"KEYS": Table(keys), b"ARGV": Table(argv)}
         self._locals: dict[int, Value] = {}
+        self._changed: list[Table] = []
         self._line = 1
 
     def reply(self, statements: list[Node], sha: bytes) -> Reply:
         """Run the script and return its reply, which may be an error. Raise ``Refused`` to discard its writes."""
         try:
-            return to_reply((self._block(statements) or [None])[0], self._spend)
+            return ReplyBuilder(self._spend).convert((self._block(statements) or [None])[0])
         except LuaError as error:
             text = b"ERR user_script:%d: %s" % (self._line, str(error).encode("latin-1"))
         except Error as error:
             text = error.text
+        except Rejected as error:
+            raise error.with_traceback(None) from None  # Its frames would keep the script's values alive.
+        finally:
+            self._free()
         return Error(b"%s script: %s, on @user_script:%d." % (text, sha, self._line))
+
+    def _free(self) -> None:
+        """Drop the script's values. The garbage collector counts objects, so cycles of large ones would pile up."""
+        self._locals.clear()
+        for table in self._changed:
+            table.array.clear()
+            table.fields.clear()
+
+    def _store(self, table: Table, key: Value, value: Value) -> None:
+        table.set(key, value)
+        self._changed.append(table)
 
     def _spend(self, steps: int) -> None:
         if self.steps + steps > RUN_STEPS_MAX:
@@ -109,7 +127,7 @@ class Run:
             elif target[-1].kind == "global":
                 raise LuaError("Attempt to modify a readonly table")
             elif isinstance(table, Table):
-                table.set(key, value)
+                self._store(table, key, value)
             else:
                 raise _type_error("index", table, target[-2])
 
@@ -136,7 +154,7 @@ class Run:
         if not callable(function):
             raise _type_error("call", function, source)
         name = c_string(source.origin[1]).decode("latin-1") if source.origin else "?"
-        return function(Call(name, arguments, self._spend, self._command))
+        return function(Call(name, arguments, self._spend, self._store, self._command))
 
     def _values(self, expressions: list[list[Node]]) -> list[Value]:
         """Evaluate a list of expressions. A call in the last place contributes all of its results."""

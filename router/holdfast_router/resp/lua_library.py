@@ -26,17 +26,19 @@ from .lua_values import (
 from .replies import Double, Error, Refused, Reply, Status
 
 REPLY_BYTES_MAX: Final = 64 * 1024
+_DIGITS: Final = b"0123456789abcdefghijklmnopqrstuvwxyz"
 _INTEGER: Final = re.compile(rb"([-+]?)(0x(?=[0-9a-f]))?([0-9a-z]+)")
 
 
 @dataclass(slots=True)
 class Call:
-    """The arguments of a call to the library, and the only two things that the library can do to the run."""
+    """The arguments of a call to the library, and the parts of the run that the library can use."""
 
     name: str
     values: list[Value]
     spend: Callable[[int], None]
     """Counts steps. A function calls it before any work that grows with its input."""
+    store: Callable[[Table, Value, Value], None]
     command: Callable[[list[bytes]], Reply]
 
     def bad_argument(self, index: int, problem: str) -> LuaError:
@@ -72,7 +74,7 @@ def _tonumber(call: Call) -> list[Value]:
         raise call.bad_argument(1, "base out of range")
     match = _INTEGER.fullmatch(c_string(text).strip().lower())
     digits = match and (match[3] if base == 16 else (match[2] or b"") + match[3])
-    if not match or not digits or int(chr(max(digits)), 36) >= base:
+    if not match or not digits or digits.strip(_DIGITS[:base]):
         return [None]
     number = int(digits.lstrip(b"0")[:65] or b"0", base)  # C's strtoul saturates, and 65 digits always overflow.
     return [float(2**64 if number >= 2**64 else -number % 2**64 if match[1] == b"-" else number)]
@@ -120,8 +122,8 @@ def _insert(call: Call) -> list[Value]:
     position = call.integer(1) if len(call.values) == 3 else len(table.array) + 1
     for index in range(len(table.array), position - 1, -1):
         call.spend(1)
-        table.set(index + 1.0, table.get(float(index)))
-    table.set(float(position), call.values[-1])
+        call.store(table, index + 1.0, table.get(float(index)))
+    call.store(table, float(position), call.values[-1])
     return []
 
 
@@ -161,35 +163,36 @@ def _from_reply(reply: Reply, spend: Callable[[int], None]) -> Value:
     return float(reply) if isinstance(reply, int) else reply if isinstance(reply, bytes) else False
 
 
-def to_reply(result: Value, spend: Callable[[int], None]) -> Reply:
-    """Convert a script's result. The limits also stop a table that contains itself, or another one many times."""
-    size = 0
+@dataclass(slots=True)
+class ReplyBuilder:
+    """Converts a script's result. Its limits also stop a table that contains itself, or another one many times."""
 
-    def counted(text: bytes) -> bytes:
-        nonlocal size
-        size += len(text)
-        if size > REPLY_BYTES_MAX:
-            raise Refused(f"ERR the reply of a script must have at most {REPLY_BYTES_MAX} bytes")
-        return text
+    spend: Callable[[int], None]
+    size: int = 0
 
-    def convert(value: Value, depth: int) -> Reply:
+    def convert(self, value: Value, depth: int = 1) -> Reply:
         if isinstance(value, float):
             return to_integer(value)
         if not isinstance(value, Table):
-            return counted(value) if isinstance(value, bytes) else 1 if value is True else None
+            return self._counted(value) if isinstance(value, bytes) else 1 if value is True else None
         if depth > SCRIPT_NESTING_MAX:
             raise Refused(f"ERR the reply of a script must have at most {SCRIPT_NESTING_MAX} levels of nesting")
-        for field, reply_type in ((b"err", Error), (b"ok", Status)):
-            if isinstance(text := value.fields.get(field), bytes):
-                return reply_type(counted(c_string(text)))
+        if isinstance(text := value.fields.get(b"err"), bytes):
+            return Error(self._counted(c_string(text).rstrip(b"\r\n")))
+        if isinstance(text := value.fields.get(b"ok"), bytes):
+            return Status(self._counted(c_string(text)))
         for field in (b"double", b"big_number", b"verbatim_string", b"map", b"set"):
             if value.fields.get(field) is not None:
                 raise unsupported(f"a reply with the field '{field.decode()}'")
         items = value.array[: value.array.index(None)] if None in value.array else value.array
-        spend(len(items))
-        return [convert(item, depth + 1) for item in items]
+        self.spend(len(items))
+        return [self.convert(item, depth + 1) for item in items]
 
-    return convert(result, 1)
+    def _counted(self, text: bytes) -> bytes:
+        self.size += len(text)
+        if self.size > REPLY_BYTES_MAX:
+            raise Refused(f"ERR the reply of a script must have at most {REPLY_BYTES_MAX} bytes")
+        return text
 
 
 def _library(name: str, **functions: Callable[[Call], list[Value]]) -> Table:

@@ -74,7 +74,8 @@ def _tokens(source: bytes) -> Iterator[Token]:
         text, position = match[0], match.end()
         line += text.count(b"\n")
         if match["long"] is not None:
-            yield Token("<string>", text, line, check_string(match["long"]))
+            body, level = check_string(match["long"]), match["level"]
+            yield Token("<string>", b"[%s[%s]%s]" % (level, body, level), line, body)
         elif match["unfinished"]:
             raise _syntax_error(f"unfinished long {'comment' if text.startswith(b'-') else 'string'}", b"<eof>", line)
         elif quote := match["quote"]:
@@ -265,7 +266,8 @@ class Parser:
         while (precedence := _PRECEDENCE.get(self._token.kind, 0)) > above:
             operator = self._advance().kind
             is_right_associative = operator == ".."
-            chain.append(self._node(operator, self._expression(precedence - is_right_associative)))
+            right = self._expression(precedence - is_right_associative)
+            chain.append(self._node(operator, right, right[-1].origin if operator in ("and", "or") else None))
         self._depth -= 1
         return chain
 

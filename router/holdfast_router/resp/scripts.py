@@ -15,9 +15,9 @@ from .lua_values import check_string
 from .replies import OK, Error, Refused, Reply
 
 TENANT_SCRIPTS_MAX: Final = 256
-CACHE_BYTES_MAX: Final = 32 << 20
-_TOKEN_BYTES: Final = 200
-_SCRIPT_BYTES: Final = 600
+CACHE_BYTES_MAX: Final = 64 << 20
+_TOKEN_BYTES: Final = 400
+_SCRIPT_BYTES: Final = 1000
 """Upper estimates of the memory that each token of a parsed script takes, and each script besides its tokens."""
 
 _NO_SCRIPT: Final = "NOSCRIPT No matching script. Please use EVAL."
@@ -80,7 +80,7 @@ class ScriptCache:
             prepare = self._manage if argv[0].lower() == b"script" else self._evaluate
             call.outcome = prepare(tenant, argv, call)
         except (Error, Refused) as error:
-            call.outcome = error
+            call.outcome = error.with_traceback(None)  # Its frames would keep a half-parsed script alive.
         return call
 
     def _evaluate(self, tenant: int, argv: Sequence[bytes], call: ScriptCall) -> _Script:
