@@ -19,7 +19,7 @@ READERS = (
     "holdfast.protocol", "holdfast_shard.machine", "holdfast_shard.raft.messages", "holdfast_shard.raft.recovery",
     "holdfast_shard.raft.segments", "holdfast_shard.raft.snapshots", "holdfast_shard.node.service",
     "holdfast_router.grpc.admin_translation", "holdfast_router.grpc.translation", "holdfast_router.http.request",
-    "holdfast_router.operations.signed_text",
+    "holdfast_router.operations.signed_text", "holdfast_router.resp.lua",
 )  # fmt: skip
 """The modules to instrument. Instrumenting every imported module would take longer than a short run."""
 

@@ -34,6 +34,8 @@ from holdfast_shard.raft.snapshots import SnapshotStore
 from holdfast_shard.raft.voters import VoterList
 from tests.fuzz.targets import META, in_pieces
 from tests.fuzz.targets_of_fronts import SIGNER
+from tests.router.resp.lock_scripts import SCRIPTS
+from tests.router.resp.lua_programs import Program
 from tests.shard.machine.driver import Cluster, Op, frame, section
 from tests.simulation.disk import SimDisk
 from tests.support.tenants import tenant_of
@@ -166,6 +168,7 @@ def seeds() -> dict[str, list[bytes]]:
             encode(Cursor("locks", "a/", 1, "")),
             SIGNER.sign(1, SESSION, SessionKey(bytes(16), 1000)).encode(),
         ],
+        "lua_script": [*(row[0].encode() for row in SCRIPTS.values()), Program(0).script()],
         "lock_id": [LockID(1, "orders/7", 42).text(b"key").encode(), encode(LockID(1, "orders/7", 42))],
         "entry": [build_entry(1, 5, [body, b""])],
         "machine": [

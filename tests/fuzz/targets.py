@@ -36,6 +36,7 @@ from holdfast_shard.raft.segments import (
 from holdfast_shard.raft.snapshots import SnapshotDamaged, SnapshotStore
 from tests.fuzz.targets_of_agent import agent_request
 from tests.fuzz.targets_of_fronts import grpc_request, http_request, signed_text
+from tests.fuzz.targets_of_scripts import lua_script
 from tests.shard.machine import invariants
 from tests.shard.machine.driver import Op, frame, section
 from tests.simulation.disk import SimDisk
@@ -296,5 +297,6 @@ TARGETS: Final[dict[str, Target]] = {
     "peer_bundle": peer_bundle,
     "checkpoint": checkpoint,
     "journal": journal,
+    "lua_script": lua_script,
 }
 """The targets by name. The first byte of a fuzzer input is an index into this order."""
