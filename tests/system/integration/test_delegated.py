@@ -8,6 +8,7 @@ from collections.abc import AsyncIterator
 from time import monotonic
 
 import pytest
+from redis.asyncio import Redis
 
 import holdfast
 import holdfast.admin
@@ -67,6 +68,17 @@ async def test_unused_delegated_hold_can_be_acquired_without_waiting(agent: Agen
     agent.is_used = False
     async with client.lock(agent.hold.name, wait=0) as lock:
         assert lock.token > agent.hold.token
+
+
+@pytest.mark.parametrize("is_used", [False, True])
+async def test_redis_client_gets_delegated_lock_only_if_unused(
+    agent: Agent, service: LocalCluster, is_used: bool
+) -> None:
+    agent.is_used = is_used
+    async with Redis.from_url(service.resp_url) as redis:
+        assert await redis.set(agent.hold.name, "mine", nx=True, px=30_000) is (None if is_used else True)
+        token = await redis.execute_command("HOLDFAST.TOKEN", agent.hold.name, "mine")
+    assert token is None if is_used else token > agent.hold.token
 
 
 async def test_earlier_token_of_delegated_hold_is_not_valid(agent: Agent, client: holdfast.Client) -> None:
