@@ -293,7 +293,9 @@ class Caller:
         """Release a lock that another client holds."""
         dismissal = self._watch.dismisses(step.name)
         if dismissal is not None:
-            await self._ask("release", {"lock_id": dismissal.lock.id}, again=step.flag or step.number < 2)
+            lock = dismissal.lock
+            named = {"name": lock.name, "token": lock.token} if dismissal.terms.is_key else {"lock_id": lock.id}
+            await self._ask("release", named, again=step.flag or step.number < 2)
             dismissal.dismissed()
 
 

@@ -122,6 +122,9 @@ class Half(asyncio.Transport):
     def get_write_buffer_size(self) -> int:
         return self._unsent_bytes
 
+    def set_write_buffer_limits(self, high: int | None = None, low: int | None = None) -> None:
+        """Ignore the limits, because a simulated connection never pauses its writer."""
+
     def write(self, data: bytes) -> None:  # type: ignore[override]
         if not self._ending and not self._over:
             self.wrote = True

@@ -20,12 +20,13 @@ from holdfast.protocol.frames import (
 from holdfast.protocol.levels import HARDENED
 from holdfast.protocol.names import slot_of
 from holdfast_shard.machine import EntryResult, LockMachine
-from holdfast_shard.machine.rows import DelegatedHold, Lock
+from holdfast_shard.machine.rows import DelegatedHold, Hold, Lock, Waiter
 from tests.simulation.watch import TENANT, Watch
 
 Place = tuple[int, int]
 """The (client, seq) that identifies an operation."""
 
+GRANTING = (Kind.ACQUIRE, Kind.CLAIM, Kind.CREATE, Kind.UPDATE)
 _PLAIN = Options()
 
 
@@ -68,8 +69,6 @@ class Entries:
         self._group = group
         self._answers: dict[tuple[int, Place], tuple[int, int]] = {}
         """The first status and token that each operation got, by tenant and place."""
-        self._holds: dict[str, list[range]] = {}
-        """The tokens of each hold of a name before the entry."""
         self._last_token = 0
 
     def check(self, machine: LockMachine, index: int, operations: list[Operation], events: list[Event]) -> None:
@@ -79,10 +78,12 @@ class Entries:
         self._note_robberies(machine, ours, events)
         if machine.level >= HARDENED:
             for each in ours:
+                self._watch.keys.note_operation(each)
                 if each.status == Status.OK:
                     self._check_effect(machine, each)
         for name in {each.name for each in ours} | {event.name for event in events}:
-            self._holds[name] = _tokens_of(row_of(machine, name))
+            if self._watch.is_in(name, self._group):
+                note_row(self._watch, machine, name)
 
     def _check_repeated(self, machine: LockMachine, index: int, operations: list[Operation]) -> None:
         """Check that a repeated operation gets its original response, unless the client has cancelled it since."""
@@ -118,11 +119,11 @@ class Entries:
         before, self._last_token = self._last_token, tenant.last_token if tenant is not None else 0
         for name in sorted({each.name for each in operations if each.options.now and each.status == Status.OK}):
             present = _tokens_of(row_of(machine, name))
-            acquires = (each for each in operations if each.kind in (Kind.ACQUIRE, Kind.CLAIM))
+            acquires = (each for each in operations if each.kind in GRANTING)
             granted = {each.answered_token for each in acquires if each.name == name}
             granted |= {event.token for event in events if event.name == name}
             new = [range(token, token + 1) for token in sorted(granted) if token > before]
-            for tokens in (*self._holds.get(name, ()), *new):
+            for tokens in (*self._watch.holds.get(name, ()), *new):
                 if not any(kept.start in tokens for kept in present):
                     self._watch.robberies.add(name, tokens)
 
@@ -150,11 +151,23 @@ class Entries:
             self._watch.violate("what was released stays released", text)
 
 
+def note_row(watch: Watch, machine: LockMachine, name: str) -> None:
+    """Record a name's row after an entry that has changed or imported it."""
+    lock = row_of(machine, name)
+    watch.holds[name] = _tokens_of(lock)
+    watch.keys.note_row(name, lock, machine.clock_ms)
+
+
 def _tokens_of(lock: Lock | None) -> list[range]:
     return [
         range(hold.token, (hold.last_token if isinstance(hold, DelegatedHold) else hold.token) + 1)
         for hold in (lock.holders if lock is not None else ())
     ]
+
+
+def who_of(item: Hold | Waiter) -> str:
+    """Return the step that a row's metadata names. The value of a sorted set is binary, and names none."""
+    return item.metadata.decode(errors="replace")
 
 
 def row_of(machine: LockMachine, name: str) -> Lock | None:

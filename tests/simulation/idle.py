@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING
 
 from holdfast.protocol.frames import Reason
 from holdfast_shard.machine.rows import DelegatedHold
+from tests.simulation.entries import who_of
 
 if TYPE_CHECKING:
     from holdfast_shard.machine.rows import Hold
@@ -44,7 +45,7 @@ class Idle:
         left = [place for place, unused_s in self._left.items() if unused_s >= LEFT_S]
         for hold in self._logs.holds():
             if (hold.lock.name, hold.token) in left:
-                for ask in self._watch.asks_of(hold.lock.name, hold.metadata.decode()):
+                for ask in self._watch.asks_of(hold.lock.name, who_of(hold)):
                     ask.given_up = True
         return left
 
@@ -61,7 +62,7 @@ class Idle:
                     place = hold.lock.name, hold.last_token
                     self._left[place] = left.get(place, 0.0) + LOOK_S
                 continue
-            place, who = (hold.lock.name, hold.token), hold.metadata.decode()
+            place, who = (hold.lock.name, hold.token), who_of(hold)
             asks = self._watch.asks_of(hold.lock.name, who)
             # Of tasks that share a lock object it is not known here which one the hold belongs to.
             why = self._why_idle(asks[0], hold) if len(asks) == 1 else None

@@ -19,6 +19,7 @@ from tests.simulation.connection import Half
 from tests.simulation.rpcs import GRPC_PORT, framed, take_frame
 
 HTTP_PORT = 8421
+RESP_PORT = 8423
 
 
 class NoAnswer(Exception):

@@ -28,7 +28,7 @@ from holdfast_shard.machine.base import BaseMachine, parse_entry
 from holdfast_shard.machine.rows import OF_HELD, STOLEN, DelegatedHold
 from holdfast_shard.raft import Proposal, Replica
 from tests.simulation.costs import Costs, Reading, read_counters
-from tests.simulation.entries import Entries, Place, operations_of, row_of
+from tests.simulation.entries import Entries, Place, operations_of, row_of, who_of
 from tests.simulation.lateness import Lateness
 from tests.simulation.membership import Membership
 from tests.simulation.processes import DRIFT
@@ -381,14 +381,14 @@ class Logs:
             is_delegated = isinstance(hold, DelegatedHold)
             if (name, hold.token) in self._watch.released and not is_delegated:  # else its client has gone on to others
                 self._violate("what was released stays released", f"{name}: token {hold.token}")
-            if (name, hold.metadata.decode()) in self._watch.never:
-                self._violate("what is rejected never happens", f"{name} is held by {hold.metadata.decode()}")
+            if (name, who_of(hold)) in self._watch.never:
+                self._violate("what is rejected never happens", f"{name} is held by {who_of(hold)}")
             if hold.token in known:
                 continue
             if known and hold.token < max(known):
                 self._violate("tokens rise", f"{name}: {hold.token} after {max(known)}")
-            if self._watch.granted_once.get((name, hold.metadata.decode()), hold.token) != hold.token:
-                self._violate("a request is granted once", f"{name} was granted again to {hold.metadata.decode()}")
+            if self._watch.granted_once.get((name, who_of(hold)), hold.token) != hold.token:
+                self._violate("a request is granted once", f"{name} was granted again to {who_of(hold)}")
             place = (hold.lease.client.number, hold.seq)
             if is_delegated:
                 self._world.count("state: delegated")
@@ -459,5 +459,5 @@ class Logs:
 
     def _no_ghost(self, lock: Lock) -> None:
         for item in (*lock.holders, *(lock.queue or {}).values()):
-            if self._watch.is_void(lock.name, item.metadata.decode()):
-                self._violate("what is taken back stays away", f"{lock.name}: {item.metadata.decode()}")
+            if self._watch.is_void(lock.name, who_of(item)):
+                self._violate("what is taken back stays away", f"{lock.name}: {who_of(item)}")

@@ -71,6 +71,8 @@ class Client:
     """Seconds by which its wall clock is ahead."""
     tunnel: bool = False
     """Whether its SDK reaches the routers through an agent."""
+    redis: bool = False
+    """Whether it locks with Redis commands."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -327,7 +329,7 @@ def draw_plan(seed: int, nodes: int = 0, size: Size = FULL) -> Plan:
     def client(sdk: bool) -> Client:
         steps = STEPS if sdk else CALLER_STEPS
         workers = (
-            tuple(_step(chance, steps, names, pools, pace, ttls) for _ in range(per_worker)) for _ in range(WORKERS)
+            tuple(draw_step(chance, steps, names, pools, pace, ttls) for _ in range(per_worker)) for _ in range(WORKERS)
         )
         return Client(sdk, tuple(workers))
 
@@ -493,7 +495,7 @@ def with_robbed_agent(plan: Plan, robbery: str) -> Plan:
     return replace(plan, clients=(*plan.clients, agent, robber), faults=(*plan.faults, cut))
 
 
-def _step(
+def draw_step(
     chance: random.Random,
     steps: dict[str, int],
     names: list[str],

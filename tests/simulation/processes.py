@@ -24,7 +24,7 @@ from holdfast_shard.raft.disk import DiskError
 from holdfast_shard.raft.journal import JournalDamaged, JournalFailed
 from holdfast_shard.raft.snapshots import SnapshotDamaged
 from tests.simulation.disk import SimDisk
-from tests.simulation.lines import HTTP_PORT
+from tests.simulation.lines import HTTP_PORT, RESP_PORT
 from tests.simulation.loop import Process
 from tests.simulation.rpcs import serve_rpcs
 
@@ -212,6 +212,7 @@ class RouterMachine(Machine):
         router = Router(self._formation, draw=self.world.stream(f"draws of {process.name}").randbytes, join=self._join)
         await router.listen(self.host, ROUTER_PORT, None)
         await router.listen_http(self.host, HTTP_PORT, None)
+        await router.listen_resp(self.host, RESP_PORT, None)
         await serve_rpcs(router, self.host)
         router.heed_signals()
         await router.serve()

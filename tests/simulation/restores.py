@@ -10,6 +10,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Coroutine
 from dataclasses import dataclass
 from functools import partial
+from math import inf
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any, TypeVar
@@ -21,11 +22,14 @@ from holdfast.protocol.levels import COORDINATING
 from holdfast.servers.formation import FormationFile
 from holdfast_shard.backup.file import Backup, BackupWriter, Part
 from holdfast_shard.backup.restore import Restore
+from tests.simulation.callers import clocks
 from tests.simulation.disk import SimDisk
 from tests.simulation.faults import Nemesis
+from tests.simulation.key_callers import RELEASE, STRING, Key
+from tests.simulation.lines import NoAnswer
 from tests.simulation.logs import Logs
 from tests.simulation.loop import WALL_S
-from tests.simulation.plan import Fault
+from tests.simulation.plan import Fault, Plan
 from tests.simulation.processes import (
     NODE_PORT,
     SECTOR_BYTES,
@@ -34,6 +38,7 @@ from tests.simulation.processes import (
     RouterMachine,
     forever_connect,
 )
+from tests.simulation.redis_line import ErrorReply, RedisLine
 from tests.simulation.watch import Terms, Watch
 from tests.simulation.world import Violation, World
 
@@ -45,7 +50,10 @@ PATIENCE_S = 40.0
 AGAIN_S = 0.1
 STARTS_BEFORE = 1000
 """The number from which the new servers' processes are counted, so that they draw other random numbers."""
-TROUBLE = (holdfast.Unavailable, holdfast.OutcomeUnknown, holdfast.Throttled, holdfast.LockLost)
+TROUBLE = (holdfast.Unavailable, holdfast.OutcomeUnknown, holdfast.Throttled, holdfast.LockLost, ErrorReply, NoAnswer)
+LONG_KEY, LASTING_KEY, LATE_KEY = "restore: long key", "restore: key without a TTL", "restore: late key"
+KEY_TTLS_S = {LONG_KEY: 2 * TTL_S, LASTING_KEY: inf, LATE_KEY: TTL_S}
+"""The backup has the first two keys, which outlast the time for which the new cluster is closed."""
 OFFERS = ("restored/0", "restored/1", "restored/2")
 FAULTS = ("kill_leader", "pause_leader", "power_all", "kill_router")
 
@@ -61,9 +69,11 @@ class Circumstances:
     """The fault that hits the new cluster while it is closed."""
     loses_disk: bool = False
     """Whether a node of the new cluster is replaced before it has ever run, if its groups have other replicas."""
+    has_keys: bool = False
+    """Whether the programs also hold Redis keys."""
 
 
-def drawn_circumstances(world: World) -> Circumstances:
+def drawn_circumstances(world: World, plan: Plan) -> Circumstances:
     chance = world.stream("restore")
     return Circumstances(
         chance.choice((-55.0, 0.0, 55.0)),
@@ -71,6 +81,7 @@ def drawn_circumstances(world: World) -> Circumstances:
         chance.random() < 0.2,
         chance.choice(("", *FAULTS)),
         chance.random() < 0.3,
+        any(client.redis for client in plan.clients),
     )
 
 
@@ -106,6 +117,31 @@ class _Program:
             return lock
 
         return await _until_answered(attempt)
+
+    async def set_key(self, name: str, *, waits: bool = True) -> Key | None:
+        """Acquire a Redis key. Without ``waits``, return None if the name is taken."""
+        line = RedisLine(self.machine, self._watch.world.stream(f"redis of {self.machine.host} for {name}"))
+        key, ttl_s = Key(name, self.machine.host, self.process), KEY_TTLS_S[name]
+        ask = self._watch.asks(self.process, key, STRING, key.value)
+        sent = clocks(self.process)
+        command = partial(line.call, "SET", name, key.value, "NX", *(("PX", int(ttl_s * 1000)) if ttl_s < inf else ()))
+        while True:
+            await _until_answered(command)
+            if token := await _until_answered(partial(line.call, "HOLDFAST.TOKEN", name, key.value)):
+                break
+            if not waits:
+                return None
+            await asyncio.sleep(AGAIN_S)
+            sent = clocks(self.process)
+        key.token = token
+        key.rely(sent, ttl_s)
+        ask.granted()
+        return key
+
+    async def release_key(self, key: Key) -> None:
+        line = RedisLine(self.machine, self._watch.world.stream(f"redis of {self.machine.host}"))
+        key.lost = True
+        await _until_answered(partial(line.call, "EVAL", RELEASE, 1, key.name, key.value))
 
     async def passes(self, gate: str, token: int) -> bool:
         try:
@@ -169,11 +205,16 @@ class Disaster:
         if self._has_marks:
             cut_off.do(_until_answered(partial(cut_off.client.offer, *OFFERS)))
             cut_off.do(cut_off.claim())
+        if self._how.has_keys:
+            lasting = connected.do(connected.set_key(LASTING_KEY))
+            cut_off.do(cut_off.set_key(LONG_KEY))
         before_backup()
         with TemporaryDirectory() as folder:
             self._back_up(Path(folder) / "backup")
             for each in (cut_off, connected):
                 each.do(self._work(each, "late"))
+            if self._how.has_keys:
+                cut_off.do(cut_off.set_key(LATE_KEY))
             for router in self._routers:
                 world.network.cut(cut_off.machine.host, router.host)
                 world.network.cut(router.host, cut_off.machine.host)
@@ -181,6 +222,10 @@ class Disaster:
                 machine.kill()
             logs = self._restore(Path(folder) / "backup")
         newcomer.do(self._take_over(newcomer))
+        if self._how.has_keys:
+            connected.do(connected.release_key(lasting))
+            newcomer.do(newcomer.set_key(LASTING_KEY))
+            world.count("state: keys restored")
         world.network.calm()
         for each in (cut_off, connected):
             each.do(each.hold(f"restore: next of {each.machine.host}"))
@@ -260,7 +305,10 @@ class Disaster:
 
     async def _take_over(self, program: _Program) -> None:
         violate = self._watch.violate
+        keys = KEY_TTLS_S if self._how.has_keys else ()
+        setting = asyncio.gather(*(program.set_key(name, waits=name != LASTING_KEY) for name in keys))
         locks = await asyncio.gather(*map(program.hold, self._held))
+        await setting
         if not self._has_marks:
             return
         for lock, (gate, token) in zip(locks, self._passed.items(), strict=True):

@@ -34,12 +34,13 @@ from tests.simulation.ambushes import Ambushes
 from tests.simulation.changes import Changes, join_addresses
 from tests.simulation.faults import Nemesis
 from tests.simulation.idle import Idle
+from tests.simulation.key_callers import with_redis
 from tests.simulation.lines import is_cut, listen
 from tests.simulation.logs import Logs
 from tests.simulation.neighbours import Neighbour
 from tests.simulation.operators import Operator
 from tests.simulation.outages import DOOMED_NODES, HEALTHY_NODES, Bulkheads
-from tests.simulation.plan import Plan, Step
+from tests.simulation.plan import Client, Plan, Step
 from tests.simulation.processes import (
     DAMAGE,
     DISK_TROUBLE,
@@ -56,7 +57,7 @@ from tests.simulation.tables import NarrowTables
 from tests.simulation.tunnels import TunnelMachine
 from tests.simulation.watch import NEIGHBOUR, Watch
 from tests.simulation.without_sdk import without_sdk
-from tests.simulation.workload import Applier
+from tests.simulation.workload import Applier, Begin
 from tests.simulation.world import Violation, World
 
 KEY = f"hf_simulatedaaa_{'s' * SECRET_CHARS}"
@@ -203,7 +204,7 @@ class Run:
                 (TunnelMachine if client.tunnel else ClientMachine)(world, f"client{number}", self.routers, KEY),
                 client.workers,
                 self.watch,
-                with_agent if client.agent else self.recipes.with_sdk if client.sdk else without_sdk,
+                self._way_of(client),
                 plan.operations_min,
             )
             for number, client in enumerate(plan.clients, start=1)
@@ -214,6 +215,11 @@ class Run:
         self.operator = Operator(machine, self.idle, OPERATOR_KEY, upgrades=plan.upgrades and plan.level < NEWEST)
 
         self.neighbour = Neighbour(ClientMachine(world, "neighbour", self.routers, NEIGHBOUR_KEY))
+
+    def _way_of(self, client: Client) -> Begin:
+        if client.redis:
+            return with_redis
+        return with_agent if client.agent else self.recipes.with_sdk if client.sdk else without_sdk
 
     def judge(self) -> Verdict:
         violation: Violation | None = None
@@ -337,7 +343,7 @@ class Run:
         self.logs.compare_rows(self.nodes)
         if self.plan.restores:
             world.run(max(world.now, self.plan.faults_end + RECOVERED_S))
-            Disaster(self.logs, self.nodes, self.routers, KEY, drawn_circumstances(world)).check()
+            Disaster(self.logs, self.nodes, self.routers, KEY, drawn_circumstances(world, self.plan)).check()
         for failed in world.unretrieved():
             world.violate(Violation("nothing goes unhandled", failed))
         if world.violation is not None:

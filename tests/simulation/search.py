@@ -14,6 +14,7 @@ from multiprocessing.connection import Connection
 import msgspec
 import pytest
 
+from tests.simulation.key_plans import has_keys
 from tests.simulation.plan import FAULT_KINDS, RECIPE_STEPS
 from tests.simulation.run import Verdict, run
 from tests.simulation.seeds import CHANGE_FAULTS, MOMENTS, has_changes, make_plan
@@ -162,6 +163,25 @@ CHANGE_STATES = (
 )
 """The states that the runs with changes of the cluster must reach."""
 
+KEY_STATES = (
+    "foreign name left alone",
+    "key created after a recall",
+    "key extended",
+    "key granted",
+    "key handed over",
+    "key lost its TTL",
+    "key moved",
+    "key refused",
+    "key set by a transaction",
+    "key shortened",
+    "key without a TTL granted",
+    "key without a TTL moved",
+    "keys restored",
+    "member of a sorted set",
+    "revoked key looks foreign",
+)
+"""The states that the runs with Redis clients must reach."""
+
 
 @dataclass(frozen=True, slots=True)
 class Found:
@@ -202,11 +222,13 @@ class Tally(msgspec.Struct):
     seeds: int = 0
     with_changes: int = 0
     """The number of runs in which the cluster changed."""
+    with_keys: int = 0
 
     def add(self, verdict: Verdict) -> None:
         self.following = verdict.seed + 1
         self.seeds += 1
         self.with_changes += has_changes(verdict.seed)
+        self.with_keys += has_keys(verdict.seed)
         self.simulated_s += verdict.seconds
         for what, times in verdict.counts.items():
             self.counts[what] = self.counts.get(what, 0) + times
@@ -217,7 +239,8 @@ class Tally(msgspec.Struct):
     def missed(self) -> list[str]:
         """Return the states and faults that too few of the runs that are meant for them have reached."""
         ordinary = self._missed(STATES, (*FAULT_KINDS, "flaky", "move_node"), self.seeds - self.with_changes)
-        return ordinary + self._missed(CHANGE_STATES, CHANGE_FAULTS, self.with_changes)
+        changing = self._missed(CHANGE_STATES, CHANGE_FAULTS, self.with_changes)
+        return ordinary + changing + self._missed(KEY_STATES, (), self.with_keys)
 
     def _missed(self, states: Iterable[str], faults: Iterable[str], runs: int) -> list[str]:
         if runs < 5 / SHARE_MIN:

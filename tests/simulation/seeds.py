@@ -8,6 +8,7 @@ from dataclasses import replace
 
 from holdfast.protocol.layout import REPLICA_COUNTS
 from holdfast.protocol.levels import NEWEST
+from tests.simulation.key_plans import has_keys, with_keys
 from tests.simulation.plan import Ambush, Change, Plan, Size, draw_fault, draw_plan
 
 CHANGES_FROM = 36_000
@@ -69,8 +70,11 @@ def seeds_from(first: int, count: int, *, only_changes: bool) -> list[int]:
 
 
 def make_plan(seed: int) -> Plan:
-    if not has_changes(seed):
-        return draw_plan(seed)
+    plan = _draw_changing_plan(seed) if has_changes(seed) else draw_plan(seed)
+    return with_keys(plan) if has_keys(seed) else plan
+
+
+def _draw_changing_plan(seed: int) -> Plan:
     chance = random.Random(f"{seed}/changes")
     plan = draw_plan(seed, chance.choice(NODES), SMALL)
     replicas = chance.choice([count for count in (*REPLICA_COUNTS, 3) if count <= plan.nodes])

@@ -1,4 +1,4 @@
-"""Follows each slot from group to group, and checks that a move takes a name's marks along and nothing else.
+"""Follows each slot from group to group, and checks that a move takes along only a name's marks and key.
 
 A slot belongs to its source until the target has imported it. The other checks follow a name by ``Watch.owners``.
 """
@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable
+from math import inf
 from typing import TYPE_CHECKING, NamedTuple
 
 from holdfast.protocol.frames import MarkKind
@@ -14,7 +15,7 @@ from holdfast.protocol.names import slot_of
 from holdfast_shard.formation import unpack_slots
 from holdfast_shard.machine import LockMachine, MetaMachine
 from holdfast_shard.machine.slot_moves import Move
-from tests.simulation.entries import row_of
+from tests.simulation.entries import note_row, row_of
 from tests.simulation.watch import TENANT, Watch
 
 if TYPE_CHECKING:
@@ -23,9 +24,21 @@ if TYPE_CHECKING:
 ONE_OWNER = "a slot has one owner"
 QUIET = "only a quiet slot moves"
 MARKS = "marks move with their slot"
+KEYS = "keys move with their slot"
 
 Marks = dict[int, tuple[int, int | None]]
 """The value of each mark of a name, by kind, with its expiry time or its remaining time. None stands for never."""
+
+
+class KeyRow(NamedTuple):
+    """Everything about a Redis key that a move must keep."""
+
+    token: int
+    type: int
+    value: bytes
+    is_revoked: bool
+    until: float
+    """The key's deadline or its remaining time, which is infinite if it has no TTL."""
 
 
 class Before(NamedTuple):
@@ -33,6 +46,7 @@ class Before(NamedTuple):
 
     marks: Marks
     closed_until: int
+    key: KeyRow | None
 
 
 class Slots:
@@ -46,10 +60,9 @@ class Slots:
         self._last: Counter[int] = Counter()
         """The number of each group's last export or import."""
         self._paused: Counter[int] = Counter()
-        self._in_transit: dict[int, int] = {}
-        """The move by which each slot has been exported, until it is imported."""
         self._marks: dict[str, Marks] = {}
-        """The marks of the names in those slots."""
+        """The marks of the names whose slots are in transit."""
+        self._keys: dict[str, KeyRow] = {}
         self._move = Move(0, 0, 0, ())
         self._table = list(watch.owners)
         self._table_version = 0
@@ -57,7 +70,11 @@ class Slots:
     def before(self, machine: LockMachine, payload: bytes) -> dict[str, Before]:
         """Return the rows that :meth:`check` needs from before an entry, if that entry may export slots."""
         rows = (row_of(machine, name) for name in self._names) if b"export" in payload else ()
-        return {lock.name: Before(_marks_of(machine, lock.name, 0), lock.closed_until) for lock in rows if lock}
+        return {
+            lock.name: Before(_marks_of(machine, lock.name, 0), lock.closed_until, _key_of(machine, lock.name, 0))
+            for lock in rows
+            if lock
+        }
 
     def check(self, group: int, machine: LockMachine, before: dict[str, Before], touched: Collection[str]) -> None:
         """Check an entry with a step of a move. ``touched`` are the names that its other operations have changed."""
@@ -73,7 +90,7 @@ class Slots:
         self._last[group] = last.move
         for obstacle in sorted(set(last.stayed.values())):
             self._watch.world.count(f"state: slot stayed, {obstacle}")
-        if last.slots and self._watch.owners[last.slots[0]] == group and last.slots[0] not in self._in_transit:
+        if last.slots and self._watch.owners[last.slots[0]] == group and last.slots[0] not in self._watch.in_transit:
             self._exported(group, machine, last, {name: row for name, row in before.items() if name not in touched})
         elif last.slots:
             self._imported(group, machine, last, touched)
@@ -89,25 +106,27 @@ class Slots:
     def _exported(self, group: int, machine: LockMachine, result: MoveResult, before: dict[str, Before]) -> None:
         watch, now = self._watch, machine.clock_ms
         for slot in result.slots:
-            if watch.owners[slot] != group or slot in self._in_transit:
+            if watch.owners[slot] != group or slot in self._watch.in_transit:
                 watch.violate(ONE_OWNER, f"group {group} has exported slot {slot}, which it did not have")
-            self._in_transit[slot] = result.move
+            self._watch.in_transit[slot] = result.move
         for name in self._names_in(result.slots):
             text = f"group {group} has exported {name} in move {result.move}"
             watch.world.note(text)
-            marks, closed_until = before.get(name, Before({}, 0))
+            marks, closed_until, key = before.get(name, Before({}, 0, None))
             if row_of(machine, name) is not None or closed_until > now:
                 watch.violate(QUIET, f"{text}, although it has a holder, a waiter or a lock delay")
-            if (ask := watch.surely_held(name)) is not None:
+            if (ask := watch.surely_held(name)) is not None and not ask.terms.is_key:
                 watch.unless_excused(name, ask.lock.token, QUIET, f"{text}, although {ask.who} relies on it")
             left = {kind: (value, until and until - now) for kind, (value, until) in marks.items()}
             self._marks[name] = {kind: mark for kind, mark in left.items() if mark[1] is None or mark[1] > 0}
+            if key is not None and key.until > now:
+                self._keys[name] = key._replace(until=key.until - now)
         self._step("slots exported", group, self._move.target, result.slots)
 
     def _imported(self, group: int, machine: LockMachine, result: MoveResult, touched: Collection[str]) -> None:
         watch = self._watch
         for slot in result.slots:
-            if self._in_transit.pop(slot, None) != result.move:
+            if self._watch.in_transit.pop(slot, None) != result.move:
                 watch.violate(ONE_OWNER, f"group {group} has imported slot {slot}, which move {result.move} left alone")
             watch.owners[slot] = group
         for name in self._names_in(result.slots):
@@ -117,7 +136,21 @@ class Slots:
                 watch.world.count(f"state: {MarkKind(kind).name.lower()} moved")
             if name not in touched and not expected.items() <= found.items():
                 watch.violate(MARKS, f"{name} had {expected}, and has {found} in group {group}")
+            key = self._keys.pop(name, None)
+            if name not in touched:
+                self._check_key(machine, name, key)
         self._step("slots imported", group, self._move.source, result.slots)
+
+    def _check_key(self, machine: LockMachine, name: str, expected: KeyRow | None) -> None:
+        watch = self._watch
+        note_row(watch, machine, name)
+        if expected is None:
+            return
+        watch.world.count("state: key moved" if expected.until < inf else "state: key without a TTL moved")
+        if expected.is_revoked:
+            watch.world.count("state: revoked key moved")
+        if (found := _key_of(machine, name, machine.clock_ms)) != expected:
+            watch.violate(KEYS, f"{name} had {expected}, and has {found}")
 
     def recorded(self, meta: MetaMachine) -> None:
         """Check the slot table after an entry of the meta group."""
@@ -134,12 +167,20 @@ class Slots:
 
     def unsettled(self, wanted: list[int]) -> str | None:
         """Return how the groups' numbers of slots differ from those in the table ``wanted``, or None if they do not."""
-        if self._in_transit or self._table != self._watch.owners:
+        if self._watch.in_transit or self._table != self._watch.owners:
             return f"{self._move} has not ended"
         counts, expected = Counter(self._watch.owners), Counter(wanted)
         if counts.keys() != expected.keys() or sorted(counts.values()) != sorted(expected.values()):
             return f"the groups have {dict(counts)} slots instead of {dict(expected)}"
         return None
+
+
+def _key_of(machine: LockMachine, name: str, since_ms: int) -> KeyRow | None:
+    lock = row_of(machine, name)
+    if lock is None or (key := lock.key) is None:
+        return None
+    until = inf if lock.is_held_forever else key.lease.deadline - since_ms
+    return KeyRow(key.token, key.key_type, key.metadata, key.revocation is not None, until)
 
 
 def _marks_of(machine: LockMachine, name: str, since_ms: int) -> Marks:

@@ -9,6 +9,7 @@ from collections import Counter
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from functools import cache
+from itertools import count, islice
 from unittest import mock
 
 from holdfast.protocol.layout import Layout
@@ -25,6 +26,12 @@ UNUSED_EVERY = 64
 @cache
 def even_table(groups: int) -> list[int]:
     return place_slots(range(1, groups + 1))
+
+
+def names_in(group: int, prefix: str = "name-") -> list[str]:
+    """Return three names that belong to this one of two groups."""
+    names = (f"{prefix}{number}" for number in count())
+    return list(islice((name for name in names if even_table(2)[slot_of(TENANT, name)] == group), 3))
 
 
 class NarrowTables:

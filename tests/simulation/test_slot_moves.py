@@ -4,30 +4,19 @@ from __future__ import annotations
 
 from collections import Counter
 from dataclasses import replace
-from itertools import count, islice
 from typing import Any
 
 import pytest
 
-from holdfast.protocol.names import slot_of
 from tests.simulation.plan import ORDERS, Ambush, Change, Client, Fault, Plan, Step
 from tests.simulation.run import run
 from tests.simulation.seeds import MOVE_MOMENTS
-from tests.simulation.tables import even_table
-from tests.simulation.watch import TENANT
+from tests.simulation.tables import names_in
 
 START_S = 0.5
 MOVE_S = 1.2
 """The time at which the operator changes the number of groups."""
-
-
-def _names(group: int, prefix: str = "name-") -> list[str]:
-    """Return names that belong to this one of two groups."""
-    names = (f"{prefix}{number}" for number in count())
-    return list(islice((name for name in names if even_table(2)[slot_of(TENANT, name)] == group), 3))
-
-
-STAYING, MOVING, ORDERED = _names(1), _names(2), _names(2, ORDERS)
+STAYING, MOVING, ORDERED = names_in(1), names_in(2), names_in(2, ORDERS)
 
 
 def _client(*steps: Step, sdk: bool = True, agent: bool = False) -> Client:
@@ -70,7 +59,7 @@ def test_gates_windows_and_offers_move_and_a_waiting_worker_follows() -> None:
 
 def test_http_session_from_before_a_group_was_added_holds_a_lock_there() -> None:
     blocker = _client(Step("hold", STAYING[0], ttl=10.0, hold=2.0, number=1))
-    names = (STAYING[0], *_names(2, "session-"))  # The session gets the others only after the first.
+    names = (STAYING[0], *names_in(2, "session-"))  # The session gets the others only after the first.
     session = Step("session", "", ttl=2.0, wait=5.0, hold=0.3, think=0.1, number=1, names=names)
     caller = _client(Step("take", "first"), session, sdk=False)
     assert _errors(_check(blocker, caller, groups=(1, 2), reaches=("session ended over HTTP",))) == []

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Protocol
 from holdfast.protocol.limits import WAIT_MS_MAX
 from holdfast.protocol.names import slot_of
 from holdfast_shard.formation import unpack_slots
+from tests.simulation.key_log import KeyLog
 from tests.simulation.loop import Process
 from tests.simulation.processes import TIMEOUT_S
 from tests.simulation.reports import LossReport
@@ -58,6 +59,10 @@ class Terms:
     wait_ms: float = WAIT_MS_MAX
     confirms: bool = True
     """Whether the holder is notified when the lock is revoked, and then releases it."""
+    is_key: bool = False
+    """Whether the holder is a Redis client."""
+    is_member: bool = False
+    """Whether the holder is a member of a sorted set, whose token its other members have too."""
 
 
 class Ask:
@@ -100,7 +105,8 @@ class Ask:
         watch, name, token = self._watch, self.lock.name, self.lock.token
         watch.world.note(f"{self.who} has {name} with token {token}")
         watch.world.count("state: granted")
-        if token < self._floor or (token == self._floor and self.terms.mode != "reentrant"):
+        may_share = self.terms.mode == "reentrant" or self.terms.is_member
+        if token < self._floor or (token == self._floor and not may_share):
             watch.violate("tokens rise", f"{self.who} got {token} of {name} after {self._floor} had been granted")
         watch.tops[name] = max(watch.tops[name], token)
         watch.robberies.granted(name, token, self._since)
@@ -139,6 +145,8 @@ class Watch:
         self.formation = formation
         self.owners = list(unpack_slots(formation.slots))
         """The group that has each slot, or has exported it to a group that has not imported it yet."""
+        self.in_transit: dict[int, int] = {}
+        """The move by which each slot has been exported, until it is imported."""
         self.first_level = formation.first_level
         self.levels = {record.group: formation.first_level for record in formation.groups}
         """The level of each group, as of the last entry that any replica has applied."""
@@ -169,6 +177,9 @@ class Watch:
         self.recalled: dict[tuple[str, int], float] = {}
         """The time at which each delegated hold's recall was proposed, by name and first token."""
         self.robberies = Robberies(world)
+        self.holds: dict[str, list[range]] = {}
+        """The tokens of each hold of a name, after the last entry that touched the name."""
+        self.keys = KeyLog(self)
 
     def violate(self, rule: str, text: str) -> None:
         self.world.violate(Violation(rule, text))
@@ -178,6 +189,11 @@ class Watch:
 
     def group_of(self, name: str) -> int:
         return self.owners[slot_of(TENANT, name)]
+
+    def is_in(self, name: str, group: int) -> bool:
+        """Return whether the group has the name's row. No group has it while its slot is in transit."""
+        slot = slot_of(TENANT, name)
+        return self.owners[slot] == group and slot not in self.in_transit
 
     # What clients do.
 
@@ -274,7 +290,7 @@ class Watch:
         terms = ask.terms
         used = terms.permits
         for other in others:
-            if other is ask or not other.believed or other.lock.token == token:
+            if other is ask or not other.believed or (other.lock.token == token and not terms.is_key):
                 continue
             if self.robberies.is_robbed(name, token) or self.robberies.is_robbed(name, other.lock.token):
                 self.world.count("state: robbed holder beside the next one")
@@ -294,9 +310,5 @@ class Watch:
 
     def believers(self, group: int) -> list[Ask]:
         return [
-            ask
-            for name, asks in self._asks.items()
-            if asks and self.group_of(name) == group
-            for ask in asks
-            if ask.believed
+            ask for name, asks in self._asks.items() if asks and self.is_in(name, group) for ask in asks if ask.believed
         ]

@@ -37,6 +37,8 @@ TROUBLE = (
 )  # fmt: skip
 """The errors that a correct application may receive. Any other error fails the run."""
 
+Begin = Callable[["Applier", "Process"], Awaitable[Callable[[str], "Worker"]]]
+
 
 class Applier:
     """Runs one client's workers across restarts. After a restart, each worker continues with its next step."""
@@ -46,7 +48,7 @@ class Applier:
         machine: ClientMachine,
         steps: tuple[tuple[Step, ...], ...],
         watch: Watch,
-        begin: Callable[[Applier, Process], Awaitable[Callable[[str], Worker]]],
+        begin: Begin,
         operations_min: int,
     ) -> None:
         """``begin`` creates the named workers of a newly started process. See ``plan.Plan`` for ``operations_min``."""
@@ -459,7 +461,7 @@ class SdkWorker:
     async def dismiss(self, step: Step) -> None:
         """Release a lock that another client holds."""
         dismissal = self._watch.dismisses(step.name)
-        if dismissal is not None:
+        if dismissal is not None and not dismissal.terms.is_key:  # A key has no LockID.
             await self._client.release(dismissal.lock.id)
             dismissal.dismissed()
 
