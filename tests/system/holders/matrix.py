@@ -51,7 +51,7 @@ EXEMPTIONS = (
     ),
     Exemption(
         ("release_in_outage",),
-        lambda way: not way.has(Trait.SDK | Trait.REQUEST_ID | Trait.CALLER_RENEWS),
+        lambda way: not way.has(Trait.SDK | Trait.REQUEST_ID | Trait.CALLER_RENEWS | Trait.POLLS),
         "No client outlives the block to send the release again after an outage. The lock ends with its TTL.",
     ),
     Exemption(
@@ -93,6 +93,16 @@ EXEMPTIONS = (
         ("repeat_after_restart", "steal_during_router_restart"),
         lambda way: way.has(Trait.HANG_UP),
         "A hold ends with its connection, so another router can neither repeat nor continue it.",
+    ),
+    Exemption(
+        ("queue", "cancel"),
+        lambda way: way.has(Trait.POLLS),
+        "A Redis client has no place in the queue.",
+    ),
+    Exemption(
+        ("repeat_after_restart",),
+        lambda way: way.has(Trait.POLLS),
+        "A command that a Redis client sends again is a new command. A key whose reply was lost ends with its TTL.",
     ),
 )
 

@@ -30,7 +30,12 @@ def test_every_guarantee_is_checked_for_every_holder_type_that_offers_it() -> No
         for column, count in enumerate(counts)
         if not count
     ]
-    assert unchecked == [("`/v1/hold`, hang up to release", "once"), ("HTTP and gRPC: claim", "once")]
+    assert unchecked == [
+        ("`/v1/hold`, hang up to release", "once"),
+        ("HTTP and gRPC: claim", "once"),
+        ("Redis protocol: redis-py", "once"),
+        ("Redis protocol: redis-py", "order"),
+    ]
 
 
 def test_every_single_file_client_is_in_matrix() -> None:

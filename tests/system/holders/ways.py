@@ -37,6 +37,8 @@ class Trait(enum.Flag):
     """The holder does not poll ``held``, so the deadline that it reported may have been extended since."""
     NOTICES_LATE = enum.auto()
     """The holder learns of a steal only when two thirds of its TTL have passed."""
+    POLLS = enum.auto()
+    """The caller tries again and again instead of waiting in the queue."""
 
 
 @dataclass(frozen=True)
@@ -188,6 +190,7 @@ WAYS = (
     *_recipe_over("claim", "claim"),
     *_recipe_over("election", "election"),
     *_recipe_over("tree", "tree lock", is_resumable=False),
+    Way("redis_py", "Redis protocol: redis-py", _python("over_redis", "--kind", "lock"), ("response",), Trait.POLLS),
     Way("go", "Go client", _go, ("context",), needs=("go",), build=_build_go),
     Way("java", "Java client", _java, ("held", "lost"), needs=("javac", "java"), build=_build_java),
     Way("javascript", "JavaScript client", _script("node", "program.mjs"), ("check", "signal"), needs=("node",)),

@@ -1,5 +1,5 @@
-"""Shared code of the HTTP and gRPC programs. They follow ``docs/reference/http.md`` and ``docs/reference/grpc.md`` and
-use no SDK.
+"""Shared code of the programs that use no SDK. Those for HTTP and gRPC follow ``docs/reference/http.md`` and
+``docs/reference/grpc.md``.
 
 SIGUSR1 after the end of the work sends a late copy of the acquire request.
 """
