@@ -14,6 +14,8 @@ from pathlib import Path
 
 import msgspec
 
+REDIS_PY = "redis-py"
+"""The way of the acquires that set a Redis key."""
 LISTENING_S = 0.1
 """The pause between two ``Silent`` events of a holder."""
 

@@ -1,4 +1,4 @@
-"""A client process without the SDK: ``python -m tests.chaos.front_worker``. It holds locks over HTTP and gRPC."""
+"""A client process without the SDK: ``python -m tests.chaos.front_worker``. It uses HTTP, gRPC and redis-py."""
 
 from __future__ import annotations
 
@@ -17,9 +17,10 @@ import httpx
 
 from holdfast.errors import HoldfastError
 
-from .events import EventFile, Mode, now
+from .events import REDIS_PY, EventFile, Mode, now
 from .fronts import AttachedLock, FrontLock, HttpLock
 from .recorder import Recorder, Wish
+from .redis_lock import RedisLock, connect
 from .worker import read_options
 from .workload import LOOK_S, NAMES, TTLS_S
 
@@ -51,6 +52,7 @@ async def main() -> None:
     async with (
         httpx.AsyncClient(base_url=url, headers=headers, timeout=None, trust_env=False) as http,
         grpc.aio.insecure_channel(os.environ["HOLDFAST_GRPC"], settings) as channel,
+        connect(f"redis://:{key}@{os.environ['HOLDFAST_RESP']}") as redis,
         asyncio.TaskGroup() as tasks,
     ):
         print(json.dumps({"worker": options.number}), flush=True)
@@ -58,6 +60,7 @@ async def main() -> None:
             "hold": partial(HttpLock, http=http, resumable=False),
             "resumable hold": partial(HttpLock, http=http, resumable=True),
             "attach": partial(AttachedLock, channel=channel, api_key=key),
+            REDIS_PY: partial(RedisLock, client=redis),
         }
         for way, make in ways.items():
             chance = random.Random(f"{options.seed}/{options.number}/{way}")

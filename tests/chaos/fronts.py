@@ -15,6 +15,7 @@ from typing import Any, Final, Self
 
 import grpc
 import httpx
+import redis
 
 from holdfast.errors import Unavailable
 from holdfast.v1 import locks_pb2, locks_pb2_grpc, sessions_pb2, sessions_pb2_grpc
@@ -26,7 +27,7 @@ ANSWER_S: Final = 4.0
 AGAIN_S: Final = 0.05
 LATE_S: Final = 0.25
 """A hold that ends with its connection assumes that events arrive at once. On a busy machine they may be this late."""
-_FAILURES: Final = (httpx.HTTPError, grpc.aio.AioRpcError, asyncio.InvalidStateError, TimeoutError)
+_FAILURES: Final = (httpx.HTTPError, grpc.aio.AioRpcError, redis.RedisError, asyncio.InvalidStateError, TimeoutError)
 
 
 class FrontLock:

@@ -24,7 +24,7 @@ from math import inf
 
 from holdfast.protocol.limits import DELEGATED_TOKENS_MAX
 
-from .events import LISTENING_S, Absent, Mode, Op, Outcome, Shown
+from .events import LISTENING_S, REDIS_PY, Absent, Mode, Op, Outcome, Shown
 from .history import Call, History, believed_until
 from .linearizable import Grant, Read, fault_in
 
@@ -58,6 +58,11 @@ class Belief:
 def violations(history: History) -> list[str]:
     """Return a description of every violation in the history."""
     return [found for calls in history.by_name().values() for found in _of_name(calls, history)]
+
+
+def overlaps(history: History) -> list[str]:
+    """Return only the violations of the first rule, for a history without calls that use ``now``."""
+    return [found for calls in history.by_name().values() for found in _one_holder(_beliefs(calls, history), [])]
 
 
 def _of_name(calls: list[Call], history: History) -> Iterator[str]:
@@ -241,9 +246,12 @@ def _misses(read: Call, grant: Call) -> bool:
 
 def _no_effect_of_failures(calls: list[Call]) -> Iterator[str]:
     acquires = {call.id: call for call in calls if call.op == Op.ACQUIRE}
+    keys_since = min((call.began for call in acquires.values() if call.way == REDIS_PY), default=inf)
     for read in calls:
         for shown in read.shown:
             acquire = acquires.get(shown.call)
+            if acquire is None and not shown.call and read.ended >= keys_since:
+                continue  # A router holds the name for a moment when a key must recall an agent or a cache.
             if acquire is None:
                 yield f"{read} showed a holder (token {shown.token}, {shown.call!r}) that nobody had asked for"
             elif acquire.outcome == Outcome.FAILED and acquire.ended < read.began:

@@ -94,7 +94,11 @@ def make(plan: Plan, progress: Callable[[Nemesis], None]) -> Report:
     cluster = ChaosCluster(plan.directory / "cluster", links=links, routers=2, clocks=libfaketime())
     with cluster, ExitStack() as running:
         agents = [running.enter_context(Agent(number, cluster)) for number in range(1, plan.agents + 1)]
-        fronts = {"HOLDFAST_HTTP_URL": cluster.http_url, "HOLDFAST_GRPC": cluster.grpc_address}
+        fronts = {
+            "HOLDFAST_HTTP_URL": cluster.http_url,
+            "HOLDFAST_GRPC": cluster.grpc_address,
+            "HOLDFAST_RESP": cluster.resp_address,
+        }
         workers = Workers(
             clients, cluster.guardian, cluster.urls, cluster.api_key, plan.seed, plan.callers, agents, fronts
         )

@@ -35,5 +35,5 @@ def test_run_with_sixteen_faults_violates_no_guarantee(tmp_path: Path, request: 
     assert len({span.fault for span in report.spans}) >= 5
     assert report.added[Set.GUARDED] > 0
     ways = {f"{way}{through}" for way in ("listening", "claim", "once") for through in ("", " through an agent")}
-    assert set(report.history.ways()) == {"hold", "resumable hold", "attach", *ways}
+    assert set(report.history.ways()) == {"hold", "resumable hold", "attach", "redis-py", *ways}
     assert report.by_agents > report.local > 0

@@ -54,7 +54,7 @@ class Workers:
         self._url = url
         self._api_key = api_key
         self._fronts = fronts
-        """The environment variables with the addresses of HTTP and gRPC."""
+        """The environment variables with the addresses of HTTP, gRPC and the Redis protocol."""
         self._ways: list[tuple[str, int, str]] = []
         """The URL of each slot, the number of its agent or 0, and its module."""
         self._seed = seed
