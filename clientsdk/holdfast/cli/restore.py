@@ -50,7 +50,7 @@ def restore(
     yes: Annotated[bool, typer.Option("--yes", help="Confirm that the old cluster is stopped for good.")] = False,
     as_json: Json = False,
 ) -> int:
-    """Form a new cluster from a backup, with its tenants, keys and marks, and without its locks.
+    """Form a new cluster from a backup, with its tenants, keys and marks. Only locks of Redis clients are kept.
 
     Stop every node and router of the old cluster first. Otherwise two clients can hold the same lock.
     """

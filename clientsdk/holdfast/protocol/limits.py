@@ -207,7 +207,7 @@ MOVE_PAUSE_MS_MAX: Final = 4000
 MOVE_BYTES_MAX: Final = 1 << 20
 """The largest encoded state of the slots in one move. It always fits in a group request."""
 MOVE_ROWS_MAX: Final = 4000
-"""The most rows in one move, unless a single slot has more. A row is a mark, or a name in use that has no mark."""
+"""The most rows in one move, unless a single slot has more. A row is a mark, a key, or another name in use."""
 MOVE_SLOT_ROWS_MAX: Final = 10_000
 """The most rows with which a slot can move. This keeps its export and its import well below an election timeout."""
 MOVE_REQUEST_IDS_PER_ROW: Final = 4
