@@ -218,6 +218,14 @@ def _set_ttl(context: Context, ttl_ms: int | None) -> None:
     key.expire(ttl_ms)
 
 
+def _on_key(run: Callable[..., Reply], context: Context, *arguments: bytes) -> Reply:
+    return run(context.key, *arguments)
+
+
+def _zrange(is_zrevrange: bool, context: Context, *arguments: bytes) -> Reply:
+    return sorted_sets.zrange(context.key, *arguments, is_zrevrange=is_zrevrange, protocol=context.protocol)
+
+
 def _token(context: Context, value: bytes) -> int | None:
     key = context.key
     return (key.token or None) if key.type == STRING and key.value == value else None
@@ -255,14 +263,14 @@ COMMANDS: Final[dict[bytes, Command]] = {
     b"pexpire": Command(partial(_expire, "pexpire"), -3, writes=True),
     b"pexpireat": Command(partial(_expire, "pexpireat"), -3, writes=True),
     b"persist": Command(_persist, 2, writes=True),
-    b"zadd": Command(sorted_sets.zadd, -4, writes=True),
-    b"zrem": Command(sorted_sets.zrem, -3, writes=True),
-    b"zremrangebyscore": Command(sorted_sets.zremrangebyscore, 4, writes=True),
-    b"zscore": Command(sorted_sets.zscore, 3),
-    b"zcard": Command(sorted_sets.zcard, 2),
-    b"zcount": Command(sorted_sets.zcount, 4),
-    b"zrange": Command(sorted_sets.zrange, -4),
-    b"zrevrange": Command(partial(sorted_sets.zrange, is_zrevrange=True), -4),
+    b"zadd": Command(partial(_on_key, sorted_sets.zadd), -4, writes=True),
+    b"zrem": Command(partial(_on_key, sorted_sets.zrem), -3, writes=True),
+    b"zremrangebyscore": Command(partial(_on_key, sorted_sets.zremrangebyscore), 4, writes=True),
+    b"zscore": Command(partial(_on_key, sorted_sets.zscore), 3),
+    b"zcard": Command(partial(_on_key, sorted_sets.zcard), 2),
+    b"zcount": Command(partial(_on_key, sorted_sets.zcount), 4),
+    b"zrange": Command(partial(_zrange, False), -4),
+    b"zrevrange": Command(partial(_zrange, True), -4),
     b"holdfast.token": Command(_token, 3),
     b"time": Command(_time, 1, keys=_NONE),
     b"select": Command(_select, 2, keys=_NONE),

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import msgspec
 
@@ -18,9 +18,6 @@ from holdfast.protocol.limits import METADATA_BYTES_MAX
 from ..operations.key_state import SORTED_SET, Key
 from .arguments import SYNTAX, double, integer, strtod
 from .replies import WRONG_TYPE, Double, Error, Refused, Reply
-
-if TYPE_CHECKING:
-    from .commands import Context
 
 Rows = list[tuple[float, bytes]]
 """The scores and members of a set, in ascending order."""
@@ -54,7 +51,7 @@ def store(key: Key, expires_ms: int | None, rows: Rows) -> None:
     key.store(SORTED_SET, msgspec.msgpack.encode((expires_ms, rows)))
 
 
-def zadd(context: Context, *arguments: bytes) -> Reply:
+def zadd(key: Key, *arguments: bytes) -> Reply:
     flags = set()
     first = 0
     while first < len(arguments) and (flag := arguments[first].lower()) in (b"nx", b"xx", b"gt", b"lt", b"ch", b"incr"):
@@ -70,7 +67,7 @@ def zadd(context: Context, *arguments: bytes) -> Reply:
     if b"incr" in flags and len(pairs) > 2:
         raise Error("ERR INCR option supports a single increment-element pair")
     given = [(double(score), member) for score, member in zip(pairs[::2], pairs[1::2], strict=True)]
-    expires_ms, rows = load(context.key)
+    expires_ms, rows = load(key)
     scores = {member: score for score, member in rows}
     changed = 0
     accepted: Double | None = None
@@ -86,36 +83,36 @@ def zadd(context: Context, *arguments: bytes) -> Reply:
         changed += score != old
         scores[member], accepted = score + 0.0, _format(score)  # Redis stores -0 as 0.
     if changed:
-        store(context.key, expires_ms, sorted((score, member) for member, score in scores.items()))
+        store(key, expires_ms, sorted((score, member) for member, score in scores.items()))
     if b"incr" in flags:
         return accepted
     return changed if b"ch" in flags else len(scores) - len(rows)
 
 
-def zrem(context: Context, *members: bytes) -> int:
+def zrem(key: Key, *members: bytes) -> int:
     unwanted = set(members)
-    return _remove(context.key, lambda _score, member: member in unwanted)
+    return _remove(key, lambda _score, member: member in unwanted)
 
 
-def zremrangebyscore(context: Context, low: bytes, high: bytes) -> int:
+def zremrangebyscore(key: Key, low: bytes, high: bytes) -> int:
     is_within = _score_range(low, high)
-    return _remove(context.key, lambda score, _member: is_within(score))
+    return _remove(key, lambda score, _member: is_within(score))
 
 
-def zscore(context: Context, wanted: bytes) -> Reply:
-    return next((_format(score) for score, member in load(context.key)[1] if member == wanted), None)
+def zscore(key: Key, wanted: bytes) -> Reply:
+    return next((_format(score) for score, member in load(key)[1] if member == wanted), None)
 
 
-def zcard(context: Context) -> int:
-    return len(load(context.key)[1])
+def zcard(key: Key) -> int:
+    return len(load(key)[1])
 
 
-def zcount(context: Context, low: bytes, high: bytes) -> int:
+def zcount(key: Key, low: bytes, high: bytes) -> int:
     is_within = _score_range(low, high)
-    return sum(is_within(score) for score, _ in load(context.key)[1])
+    return sum(is_within(score) for score, _ in load(key)[1])
 
 
-def zrange(context: Context, start: bytes, stop: bytes, *options: bytes, is_zrevrange: bool = False) -> Reply:
+def zrange(key: Key, start: bytes, stop: bytes, *options: bytes, is_zrevrange: bool, protocol: int) -> Reply:
     flags = set()
     offset, count = 0, -1
     rest = list(reversed(options))
@@ -132,16 +129,16 @@ def zrange(context: Context, start: bytes, stop: bytes, *options: bytes, is_zrev
     step = -1 if is_zrevrange or b"rev" in flags else 1
     if b"byscore" in flags:
         is_within = _score_range(*(start, stop)[::step])
-        rows = [row for row in load(context.key)[1][::step] if is_within(row[0])]
+        rows = [row for row in load(key)[1][::step] if is_within(row[0])]
         rows = [] if offset < 0 else rows[offset : None if count < 0 else offset + count]
     elif count != -1:
         raise Error("ERR syntax error, LIMIT is only supported in combination with either BYSCORE or BYLEX")
     else:
         ranks = slice(integer(start), integer(stop) + 1 or None)
-        rows = load(context.key)[1][::step][ranks]
+        rows = load(key)[1][::step][ranks]
     if b"withscores" not in flags:
         return [member for _, member in rows]
-    if context.protocol == 3:
+    if protocol == 3:
         return [[member, _format(score)] for score, member in rows]
     return [item for score, member in rows for item in (member, _format(score))]
 
