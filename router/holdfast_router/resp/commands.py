@@ -42,8 +42,10 @@ class Command:
 class Context:
     """One run of a command, a transaction or a script on one state of its key."""
 
-    def __init__(self, key: Key, database: int, protocol: int = 2, wall_clock: Callable[[], float] = time.time) -> None:
-        self.key, self.database, self.protocol, self.wall_clock = key, database, protocol, wall_clock
+    def __init__(
+        self, key: Key, database: int, protocol: int = 2, wall_clock: Callable[[], float] | None = None
+    ) -> None:
+        self.key, self.database, self.protocol, self.wall_clock = key, database, protocol, wall_clock or time.time
         self._caller: Context | None = None
         self._now_ms: int | None = None
 
