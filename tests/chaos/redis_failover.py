@@ -16,6 +16,7 @@ import shutil
 import tempfile
 from collections.abc import AsyncIterator, Callable
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import Final, Protocol
 
@@ -30,10 +31,11 @@ from loadtests.harness.servers import Server, free_ports
 
 from .cluster import NODES, ChaosCluster
 from .events import REDIS_PY, now
+from .faults import Need, missing_needs
 from .history import History
 from .judge import overlaps, violations
 from .link_faults import both_ways
-from .network import HUB
+from .network import HUB, Network
 from .proxy import Proxies
 from .recorder import Grant, Recorder, Wish
 from .redis_lock import RedisLock, connect
@@ -66,8 +68,9 @@ class Holdfast:
 
     @classmethod
     @contextlib.asynccontextmanager
-    async def running(cls) -> AsyncIterator[Holdfast]:
-        with ChaosCluster(shape=Shape(NODES, 1), links=Proxies(NODES)) as cluster:
+    async def running(cls, *, can_cut: bool = False) -> AsyncIterator[Holdfast]:
+        links = (Proxies if Need.NETWORK in missing_needs() else Network)(NODES) if can_cut else None
+        with ChaosCluster(shape=Shape(NODES, 1), links=links) as cluster:
             async with holdfast.connect(cluster.url, cluster.api_key) as sdk, connect(cluster.resp_url) as client:
                 yield cls(cluster, sdk, client)
 
@@ -85,7 +88,6 @@ class Holdfast:
             links.cut(*link)
         await asyncio.sleep(cut_s)
         await asyncio.to_thread(cluster.kill, leader)
-        await asyncio.to_thread(cluster.ready)
         for link in cut:
             links.mend(*link)
         await asyncio.to_thread(cluster.restart, leader)
@@ -213,7 +215,7 @@ def main() -> None:
     print("| system | fault | kills | grants | times with two holders |\n|---|---|---:|---|---:|")
     found = []
     for fault, cut_s in CUTS_S.items():
-        history = asyncio.run(run(Holdfast.running, cut_s, rounds))
+        history = asyncio.run(run(partial(Holdfast.running, can_cut=bool(cut_s)), cut_s, rounds))
         found += violations(history)
         print(_row("Holdfast", fault, rounds, history), flush=True)
     for fault, cut_s in CUTS_S.items():
