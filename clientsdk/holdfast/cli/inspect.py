@@ -227,7 +227,8 @@ def _show(locks: list[holdfast.LockInfo], *, as_json: bool, sessions: bool = Fal
         marks = [", ".join(f"{mark.kind} {mark.value}" for mark in lock.marks)] if has_marks else []
         for holder in lock.holders:
             session = [holder.session or ""] if sessions else []
-            owner = (*session, holder.process or "", printable(holder.metadata))
+            metadata = "" if holder.redis_type == "zset" else printable(holder.metadata)
+            owner = (*session, holder.process or "", metadata)
             rows.append((lock.name, *_row(holder, lock.capacity), lock.waiters, *owner, *marks))
         if not lock.holders:
             state = f"closed for {lock.closed_for:.1f} s" if lock.closed_for else "free"
