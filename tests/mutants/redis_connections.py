@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from math import inf
+
 from holdfast_router.resp import session
 from holdfast_router.resp.connection import RespConnection
 from holdfast_router.resp.server import RespServer
@@ -54,5 +56,9 @@ MUTANTS = (
     Mutant(
         "the body of an HTTP request runs as Redis commands", Promise.APART,
         patch(session, "_HTTP_WORDS", ()), _CONNECTION,
+    ),
+    Mutant(
+        "long scripts run as fast as they arrive", Promise.IN_TURN,
+        patch(session, "SHORT_STEPS_MAX", inf), _CONNECTION,
     ),
 )  # fmt: skip

@@ -7,7 +7,7 @@ import logging
 from typing import Final
 
 from holdfast.protocol.addresses import join_address
-from holdfast.protocol.errors import HoldfastError
+from holdfast.protocol.errors import HoldfastError, Unavailable
 from holdfast.protocol.limits import CONNECTIONS_MAX, CONNECTIONS_PER_ADDRESS_MAX
 from holdfast.protocol.tls import Certificates
 from holdfast.servers.connections import Acceptor, AddressLimit
@@ -18,12 +18,15 @@ from ..operations import Caller, Operations
 from ..operations.request_limits import CallLimit
 from ..traces.tracer import Tracer, log_answer
 from .connection import RespConnection
+from .pacing import Pacer
 from .replies import Error, Reply
 from .scripts import ScriptCache
 from .session import Session, Work, error_reply
 
 COMMANDS_MAX: Final = 16_384
 """The maximum number of commands that run at once on all connections."""
+START_MS_MAX: Final = 3_000
+"""The time within which a command must start. A later write would often reach its deadline with an unknown outcome."""
 FAREWELL_S: Final = 1.0
 """The time that running commands get to finish at shutdown."""
 _PRIORITY: Final = frozenset({"DEL", "UNLINK", "EXPIRE", "PEXPIRE", "EVAL", "EVALSHA", "EXEC"})
@@ -39,6 +42,7 @@ class RespServer:
         self._operations = operations
         self._tracer = tracer
         self._scripts = ScriptCache()
+        self._pacer = Pacer()
         self._address_limit = AddressLimit(CONNECTIONS_MAX, CONNECTIONS_PER_ADDRESS_MAX)
         self._call_limit = CallLimit(COMMANDS_MAX, operations.count_overloaded)
         self.connections: set[RespConnection] = set()
@@ -54,7 +58,7 @@ class RespServer:
         self.address = join_address(*await self._acceptor.listen(host, port))
 
     def protocol(self) -> RespConnection:
-        session = Session(self._operations, self._scripts)
+        session = Session(self._operations, self._scripts, self._pacer)
         return RespConnection(session, self._run, self._address_limit, self.connections)
 
     def _log_refused(self, address: str, why: str) -> None:
@@ -84,6 +88,8 @@ class RespServer:
         return reply
 
     async def _admitted(self, caller: Caller, work: Work) -> Reply:
+        if caller.elapsed_ms() > START_MS_MAX:
+            raise Unavailable(f"the command has waited {START_MS_MAX} ms for earlier commands on its connection")
         recent = self._operations.recent_callers.note("Redis", caller)
         with recent, self._call_limit.of(caller.tenant, priority=work.command in _PRIORITY):
             return await work.run(caller)

@@ -7,7 +7,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
 from random import getrandbits
-from typing import Final
+from typing import Final, TypeVar
 
 from holdfast.protocol.errors import HoldfastError
 from holdfast.protocol.redact import without_secrets
@@ -20,9 +20,12 @@ from .commands import Context, check
 from .keyspace import Keyspace, run_each
 from .lua import RUN_STEPS_MAX
 from .names import database_number, lock_name, prefix_of
+from .pacing import SHORT_STEPS_MAX, Pacer
 from .protocol import COMMAND_BYTES_MAX, ProtocolError, Verbatim
 from .replies import NIL_ARRAY, OK, Error, Refused, Reply, Status
 from .scripts import ScriptCache
+
+T = TypeVar("T")
 
 QUEUED_MAX: Final = 256
 """The maximum number of commands in a transaction. Their arguments may have ``COMMAND_BYTES_MAX`` in total."""
@@ -72,6 +75,7 @@ class _Step:
     guesses: Sequence[bytes] = ()
     parsed: int = 0
     is_read: bool = False
+    is_script: bool = False
 
 
 def error_reply(error: Error | HoldfastError) -> Error:
@@ -84,9 +88,12 @@ def error_reply(error: Error | HoldfastError) -> Error:
 class Session:
     """Interprets the commands of one connection in their order."""
 
-    def __init__(self, operations: Operations, scripts: ScriptCache) -> None:
+    def __init__(self, operations: Operations, scripts: ScriptCache, pacer: Pacer) -> None:
         self._operations = operations
         self._scripts = scripts
+        self._pacer = pacer
+        self._is_paced = False
+        """Whether the last script was long. Holders on other connections of the tenant do not wait for such scripts."""
         self.address = ""
         self.caller: Caller | None = None
         """The authenticated client, or None."""
@@ -166,7 +173,7 @@ class Session:
         name = argv[0].lower()
         if name in _SCRIPTING:
             call = self._scripts.prepare(self.caller.tenant, argv)
-            return _Step(call.run, call.keys, call.argv, call.parsed)
+            return _Step(call.run, call.keys, call.argv, call.parsed, is_script=True)
         if name in _CONSTANT:
             return _Step(lambda _: _constant(name, argv[1:]))
         command = check(argv)
@@ -179,8 +186,26 @@ class Session:
         def program(key: Key) -> Reply:
             return _reply_of(step, Context(key, database, protocol))
 
-        run = self._operations.keys.run
-        return lambda caller: run(caller, program, step.guesses, parsed=step.parsed, is_read=step.is_read)
+        if step.is_script:
+            return partial(self._run_scripts, program, [step])
+        return lambda caller: self._operations.keys.run(caller, program, step.guesses, is_read=step.is_read)
+
+    async def _run_scripts(self, program: Callable[[Key], T], steps: list[_Step], caller: Caller) -> T:
+        """Run the program of a script or a transaction, and note whether it is long."""
+        total = 0
+
+        def counted(key: Key) -> T:
+            nonlocal total
+            try:
+                return program(key)
+            finally:
+                total += key.steps
+                self._is_paced = total > SHORT_STEPS_MAX
+
+        if self._is_paced:
+            await self._pacer.wait(caller)
+        guesses, parsed = [guess for step in steps for guess in step.guesses], sum(step.parsed for step in steps)
+        return await self._operations.keys.run(caller, counted, guesses, parsed=parsed)
 
     # Authentication.
 
@@ -270,8 +295,7 @@ class Session:
                     raise Refused(f"ERR the scripts of a transaction must take at most {RUN_STEPS_MAX} steps")
             return replies, context.database
 
-        guesses, parsed = [guess for step in steps for guess in step.guesses], sum(step.parsed for step in steps)
-        reply, self._database = await self._operations.keys.run(caller, program, guesses, parsed=parsed)
+        reply, self._database = await self._run_scripts(program, steps, caller)
         return reply
 
 

@@ -12,7 +12,7 @@ import pytest
 from holdfast.protocol.administration import CreateKey, RevokeKey
 from holdfast.protocol.keys import split_key
 from holdfast_router.operations.requests import Acquire, Release
-from holdfast_router.resp import connection, server
+from holdfast_router.resp import connection, pacing, server
 from holdfast_router.resp.connection import PIPELINED_BYTES_MAX, PIPELINED_MAX
 from holdfast_router.resp.protocol import ANONYMOUS_BYTES_MAX, COMMAND_BYTES_MAX
 from holdfast_router.resp.session import QUEUED_MAX
@@ -342,6 +342,25 @@ async def test_tenant_at_its_limit_of_commands_can_release_and_leaves_room(node,
         await gate.holds(9)
         gate.open()
         assert (await holder.reply(), await other.reply()) == (":0", "$-1")
+
+
+async def test_long_scripts_are_paced_without_delaying_other_connections(dial, monkeypatch, key):
+    monkeypatch.setattr(pacing, "PACED_PER_S", 0.001)
+    monkeypatch.setattr(pacing, "THROTTLED_MS_MAX", 10)
+    client, holder = await dial(), await dial()
+    long, short = "EVAL 'for i = 1, 300 do local x = i end return 1' 0", "EVAL 'return 1' 0"
+    assert codes(await client.pipeline(long, long, f"DEL {key}")) == [":1", "-TRYAGAIN", ":0"]
+    assert await holder.pipeline(short, short, short) == [":1"] * 3
+
+
+async def test_command_that_has_waited_too_long_is_not_started(dial, gate, monkeypatch, key):
+    client = await dial()
+    client.send(f"GET {key}", f"SET {key} v")
+    await gate.holds(1)
+    monkeypatch.setattr(server, "START_MS_MAX", 0)
+    gate.open()
+    assert codes([await client.reply(), await client.reply()]) == ["$-1", "-TRYAGAIN"]
+    assert len(gate.callers) == 1
 
 
 async def test_shutdown_finishes_running_commands_and_rejects_the_rest(dial, router, gate, monkeypatch, key):
