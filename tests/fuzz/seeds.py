@@ -163,6 +163,10 @@ def seeds() -> dict[str, list[bytes]]:
             pb.AcquireRequest(name="a", ttl=Duration(seconds=1), steal=True).SerializeToString(),
             apb.CreateTenantRequest(id="a", quotas=apb.Quotas(rate=1, ttl=Duration(seconds=1))).SerializeToString(),
         ],
+        "resp_stream": [
+            b"*3\r\n$3\r\nSET\r\n$1\r\na\r\n$0\r\n\r\n*1\r\n$4\r\nPING\r\n",
+            b"SET \"a\\x41\" 'b\\''\r\n*0\r\nPING\n",
+        ],
         "signed_text": [
             encode(SessionKey(bytes(16), 1000)),
             encode(Cursor("locks", "a/", 1, "")),

@@ -35,7 +35,7 @@ from holdfast_shard.raft.segments import (
 )
 from holdfast_shard.raft.snapshots import SnapshotDamaged, SnapshotStore
 from tests.fuzz.targets_of_agent import agent_request
-from tests.fuzz.targets_of_fronts import grpc_request, http_request, signed_text
+from tests.fuzz.targets_of_fronts import grpc_request, http_request, resp_stream, signed_text
 from tests.fuzz.targets_of_scripts import lua_script
 from tests.shard.machine import invariants
 from tests.shard.machine.driver import Op, frame, section
@@ -285,6 +285,7 @@ TARGETS: Final[dict[str, Target]] = {
     "agent_request": agent_request,
     "http_request": http_request,
     "grpc_request": grpc_request,
+    "resp_stream": resp_stream,
     "signed_text": signed_text,
     "lock_id": lock_id,
     "stream": stream,
