@@ -6,11 +6,13 @@
 from __future__ import annotations
 
 import argparse
+import os
 import socket
 import sys
 import tempfile
 from contextlib import contextmanager, suppress
 from pathlib import Path
+from unittest import mock
 
 from holdfast_router.operations.key_state import Key, KeyState
 from holdfast_router.resp.commands import Context
@@ -34,7 +36,8 @@ def run(*argv, key=None, cache=None, tenant=1):
 @contextmanager
 def reference(directory):
     """Start a Redis, and yield a function that sends it commands, each on a free key, and returns the replies."""
-    server = RedisServer(directory)
+    with mock.patch.dict(os.environ, LC_ALL="C"):  # Redis orders Lua strings by its locale.
+        server = RedisServer(directory)
     host, port = server.address.split(":")
     try:
         with socket.create_connection((host, int(port)), timeout=60) as connection:
