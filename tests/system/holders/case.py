@@ -14,7 +14,7 @@ from http.client import HTTPConnection
 import holdfast
 
 from .checks import check_grants, check_loss, describe
-from .holder import PATIENCE_S, Holder, Timeline, wait_until
+from .holder import PATIENCE_S, Holder, Late, NotKept, Timeline, wait_until
 from .stage import Agent, Stage, environment
 from .ways import Arguments, Trait, Way
 
@@ -24,12 +24,6 @@ WAIT_S = 200
 RIVAL_TTL_S = 120
 LONG_TTL_S = 60
 """A TTL that outlasts its scenario, so that no expiry can hide a lock that was left behind."""
-LATE_NOTICE_TTL_S = 9
-"""The longest TTL of a way that learns of a steal only towards its deadline."""
-
-
-class NotKept(AssertionError):
-    """A holder has lost a lock that it should have kept through a short outage."""
 
 
 class Rival(Timeline):
@@ -46,7 +40,8 @@ class Rival(Timeline):
 
     async def granted(self, timeout_s: float = PATIENCE_S) -> Rival:
         await asyncio.wait([self.task], timeout=timeout_s)
-        assert self.task.done(), f"waited {timeout_s} s for {self.label} to get the lock"
+        if not self.task.done():
+            raise Late(f"waited {timeout_s} s for {self.label} to get the lock")
         self.task.result()
         return self
 
@@ -67,7 +62,7 @@ class Case:
     def __init__(self, stage: Stage, way: Way, ttl_s: int) -> None:
         self.stage = stage
         self.way = way
-        self.ttl_s = min(ttl_s, LATE_NOTICE_TTL_S) if way.has(Trait.NOTICES_LATE) and ttl_s >= LONG_TTL_S else ttl_s
+        self.ttl_s = ttl_s
         self.tenant = way.id.replace("_", "-")
         self.agent = stage.agent
         self._holders: list[Holder] = []
@@ -80,9 +75,13 @@ class Case:
             await self._create_tenant()
             yield
 
-    def describe(self) -> str:
+    @property
+    def callers(self) -> list[Timeline]:
+        return [*self._holders, *self._rivals]
+
+    def describe(self, stalls: Timeline) -> str:
         errors = "".join(f"\n{holder.label} wrote:\n{holder.errors}" for holder in self._holders if holder.errors)
-        return describe([self.stage.faults, *self._holders, *self._rivals]) + errors
+        return describe([self.stage.faults, stalls, *self.callers]) + errors
 
     # Callers.
 
@@ -186,6 +185,12 @@ class Case:
         address = self.stage.cluster.http_url.removeprefix("http://")
         return await asyncio.to_thread(post) == 200
 
+    async def reach_service(self) -> None:
+        """Wait until a new client gets a response through the proxy."""
+        url = self.stage.addresses["HOLDFAST_URL"]
+        async with holdfast.connect(url, self._admin_key, timeout=PATIENCE_S) as client:
+            await client.get("unused")
+
     async def holder_at_service(self) -> holdfast.HolderInfo:
         """Wait until the service has granted the name."""
 
@@ -199,7 +204,10 @@ class Case:
 
     async def _await_usage(self, quota: str, count: int, timeout_s: float = PATIENCE_S) -> None:
         async def is_reached() -> bool:
-            [usage] = [usage async for usage in self.stage.operator.usage(self.tenant)]
+            try:
+                [usage] = [usage async for usage in self.stage.operator.usage(self.tenant)]
+            except holdfast.Unavailable:  # After a restart, the operator makes one short attempt to connect.
+                return False
             return usage.quotas[quota].used == count
 
         await wait_until(is_reached, f"the tenant to have {count} {quota}", timeout_s)
@@ -241,10 +249,7 @@ class Case:
         for holder in self._holders:
             await holder.exit()
         await self._await_usage("sessions", 0, self.patience_s)
-        self.check_grants()
-
-    def check_grants(self) -> None:
-        check_grants([*self._holders, *self._rivals])
+        check_grants(self.callers)
 
     async def _holds_nothing(self) -> bool:
         return not [info async for info in self.client.list() if info.held or info.waiters]

@@ -6,10 +6,11 @@ it. A slow machine can therefore hide an overlap, but it cannot cause a false on
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from itertools import combinations
 from math import inf
 
-from .holder import Timeline
+from .holder import Late, Timeline
 
 LATE_S = 2.0
 """How long a busy machine may take to run a thread or callback that a loss has woken."""
@@ -37,19 +38,29 @@ def _runs_since(caller: Timeline) -> float:
     return (caller.first("SIGCONT") or caller.first("started")).at
 
 
-def check_grants(callers: list[Timeline]) -> None:
-    """Check that tokens rise, and that each holder had stopped or was told of its loss before the next grant."""
+def _successions(callers: list[Timeline]) -> Iterator[tuple[Timeline, Timeline]]:
     holders = sorted((caller for caller in callers if caller.first("granted")), key=lambda c: c.first("granted").at)
-    for earlier, later in combinations(holders, 2):
+    return combinations(holders, 2)
+
+
+def check_safety(callers: list[Timeline]) -> None:
+    """Check that tokens rise, and that each holder had to stop before the next grant. No delay excuses a failure."""
+    for earlier, later in _successions(callers):
         assert earlier.token < later.token, f"{later.label} got token {later.token} after token {earlier.token}"
         if later.first("does not wait"):
             continue
-        granted_at = later.first("granted").at
-        overlap_s = relied_until(earlier) - granted_at
+        overlap_s = relied_until(earlier) - later.first("granted").at
         assert overlap_s <= 0, f"{later.label} got the lock {overlap_s:.3f} s before {earlier.label} had to stop"
-        for report in earlier.all("lost"):
-            late_s = report.at - max(granted_at, _runs_since(earlier))
-            assert late_s <= LATE_S, f"{report.details[0]!r} came {late_s:.3f} s after {later.label} got the lock"
+
+
+def check_grants(callers: list[Timeline]) -> None:
+    """Check safety, and that each holder was told of its loss by the time of the next grant."""
+    check_safety(callers)
+    for earlier, later in _successions(callers):
+        for report in [] if later.first("does not wait") else earlier.all("lost"):
+            late_s = report.at - max(later.first("granted").at, _runs_since(earlier))
+            if late_s > LATE_S:
+                raise Late(f"{report.details[0]!r} came {late_s:.3f} s after {later.label} got the lock")
 
 
 def check_loss(holder: Timeline, signals: tuple[str, ...], deadline: float, reason: str = "") -> None:
@@ -59,7 +70,8 @@ def check_loss(holder: Timeline, signals: tuple[str, ...], deadline: float, reas
         times = [report.at for report in reports if report.details[0] == signal]
         assert times, f"{signal!r} did not report the loss to {holder.label}"
         late_s = min(times) - max(deadline, _runs_since(holder))
-        assert late_s <= LATE_S, f"{signal!r} came {late_s:.3f} s after the deadline"
+        if late_s > LATE_S:
+            raise Late(f"{signal!r} came {late_s:.3f} s after the deadline")
     reasons = {word for report in reports for word in report.details[1:]}
     assert not reason or reasons <= {reason}, f"the reason of the loss must be {reason!r}, got {sorted(reasons)}"
 

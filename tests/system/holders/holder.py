@@ -22,6 +22,14 @@ LOST_EXIT_CODES = {"cli": 70, "shell": 143}
 TIMEOUT_EXIT_CODE = 75
 
 
+class Late(AssertionError):
+    """Something has not happened in time."""
+
+
+class NotKept(AssertionError):
+    """A holder has lost a lock that it should have kept through a short outage."""
+
+
 async def wait_until(condition: Callable[[], object], what: str, timeout_s: float = PATIENCE_S):
     """Return the first true result of ``condition``, which may be a coroutine function."""
     deadline = time.monotonic() + timeout_s
@@ -30,7 +38,8 @@ async def wait_until(condition: Callable[[], object], what: str, timeout_s: floa
         result = condition()
         if result := await result if inspect.isawaitable(result) else result:
             return result
-        assert not is_last_try, f"waited {timeout_s} s for {what}"
+        if is_last_try:
+            raise Late(f"waited {timeout_s} s for {what}")
         await asyncio.sleep(POLL_S)
 
 
@@ -98,7 +107,9 @@ class Holder(Timeline):
 
     async def ends_with(self, outcome: str, timeout_s: float = PATIENCE_S) -> None:
         await self.reported("ended", timeout_s)
-        assert self.outcome == outcome, f"{self.label} must end with {outcome!r}, got {self.outcome!r}"
+        if self.outcome != outcome:
+            failure = NotKept if (outcome, self.outcome) == ("ok", "lost") else AssertionError
+            raise failure(f"{self.label} must end with {outcome!r}, got {self.outcome!r}")
 
     def end_work(self) -> None:
         self._finish.touch()

@@ -7,61 +7,82 @@ import tempfile
 import traceback
 from pathlib import Path
 
-from .case import Case, NotKept
+from .case import LONG_TTL_S, Case
+from .checks import check_grants, check_safety
+from .holder import Late, NotKept
 from .scenarios import Scenario
 from .stage import Stage
-from .ways import Way
+from .stalls import Stalls, is_inconclusive, longest_pause_s
+from .ways import Trait, Way
 
-SHORT_OUTAGE = 0.2
-"""The share of the TTL that an outage may last. A holder that asks the agent can be down to 2/9 of its TTL."""
-TTL_FACTORS = (1, 3)
+TTL_FACTORS = (1, 3, 6)
+LATE_NOTICE_TTL_S = 9
+"""The TTL of a way that learns of a steal only towards its deadline, in the scenarios that wait for a loss."""
 
 
 def play(scenario: Scenario, ways: list[Way], built: Path) -> dict[str, str]:
     """Return for each way's id why it failed, or an empty string.
 
-    A holder has to keep its lock only through a short outage. If a restart took longer on a busy machine, the ways
-    that lost their locks are played again with a longer TTL. They must have passed all other checks.
+    A holder has to keep its lock only through a short outage, and cannot be on time while the proxy stands still. If a
+    delay that was measured on a busy machine explains a failure, that way is played again with a longer TTL and must
+    then pass. An overlap or a wrong token always fails at once.
     """
     failures = {}
     for factor in TTL_FACTORS:
-        results, ways = asyncio.run(_play(scenario, ways, built, scenario.ttl_s * factor))
+        results, ways = asyncio.run(_play(scenario, ways, built, factor))
         failures |= results
         if not ways:
             break
     return failures
 
 
-async def _play(scenario: Scenario, ways: list[Way], built: Path, ttl_s: int) -> tuple[dict[str, str], list[Way]]:
-    not_kept = []
+def _ttl_s(scenario: Scenario, way: Way, factor: int) -> int:
+    if scenario.ttl_s < LONG_TTL_S:
+        return scenario.ttl_s * factor
+    return LATE_NOTICE_TTL_S * factor if way.has(Trait.NOTICES_LATE) and 7 in scenario.guarantees else scenario.ttl_s
+
+
+async def _play(scenario: Scenario, ways: list[Way], built: Path, factor: int) -> tuple[dict[str, str], list[Way]]:
+    inconclusive = []
+
+    async def run_checks(case: Case) -> None:
+        try:
+            try:
+                await scenario.play(case)
+            finally:
+                playing.remove(case)
+                stage.leave()
+            await case.check_end()
+        except NotKept:
+            check_grants(case.callers)
+            raise
+        except Late:
+            check_safety(case.callers)
+            raise
 
     async def run(case: Case) -> str:
         try:
             async with case.running():
-                try:
-                    await scenario.play(case)
-                except NotKept:
-                    case.check_grants()
-                    not_kept.append(case.way)
-                    raise
-                finally:
-                    playing.remove(case)
-                    stage.leave()
-                await case.check_end()
+                await run_checks(case)
         except Exception as error:  # noqa: BLE001 - the test of this way reports it
             if case in playing:
                 stage.leave()
-            return f"{_summary(error)}\n{case.describe()}"
+            outage_s = max(stage.longest_fault_s, longest_pause_s(case.callers))
+            if is_inconclusive(error, case.ttl_s, stall_s=stalls.longest_s, outage_s=outage_s):
+                inconclusive.append(case.way)
+            return f"{_summary(error)}\n{case.describe(stalls)}"
         return ""
 
     # The path of a socket has at most 107 bytes, which pytest's own folders can exceed.
     with tempfile.TemporaryDirectory(prefix="holders-") as folder:
         stage = Stage(Path(folder), built, len(ways))
         async with stage.running(agent_reloads="agent_reload" in scenario.id):
-            playing = [Case(stage, way, ttl_s) for way in ways]
+            stalls = Stalls()
+            watching = asyncio.create_task(stalls.watch())
+            playing = [Case(stage, way, _ttl_s(scenario, way, factor)) for way in ways]
             results = await asyncio.gather(*map(run, playing))
-    was_slow = stage.longest_fault_s > SHORT_OUTAGE * ttl_s
-    return {way.id: result for way, result in zip(ways, results, strict=True)}, not_kept if was_slow else []
+            watching.cancel()
+    return {way.id: result for way, result in zip(ways, results, strict=True)}, inconclusive
 
 
 def _summary(error: Exception) -> str:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import inspect
 import signal
 import time
 from collections.abc import Awaitable, Callable
@@ -403,11 +404,17 @@ async def key_file_replaced(case: Case) -> None:
 
 async def keep_through(case: Case, what: str, fault: Callable[[], object], *, is_old: bool = False) -> None:
     """Cause a fault while a rival waits. With ``is_old``, first hold the lock for longer than its TTL."""
+
+    async def outage() -> None:
+        if inspect.isawaitable(result := fault()):
+            await result
+        await case.reach_service()  # The outage lasts while the router is busy with all the reconnecting clients.
+
     holder = await case.hold()
     case.rival()
     if is_old:
         await case.keeps(holder)
-    await case.stage.together(what, fault)
+    await case.stage.together(what, outage)
     await case.keeps(holder)
     await holder.finish()
 

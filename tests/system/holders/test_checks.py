@@ -5,7 +5,8 @@ from __future__ import annotations
 import pytest
 
 from .checks import LATE_S, check_grants, check_loss
-from .holder import Report, Timeline
+from .holder import Late, NotKept, Report, Timeline
+from .stalls import is_inconclusive
 
 
 def timeline(*lines: str) -> Timeline:
@@ -62,3 +63,18 @@ def test_check_fails_if_the_report_of_a_loss_is_missing_late_or_wrong(reports, c
     check_loss(timeline("lost 5 held", "lost 5 on_lost stolen"), ("held", "on_lost"), 5, "stolen")
     with pytest.raises(AssertionError, match=complaint):
         check_loss(timeline(*reports), ("held", "on_lost"), 5, "stolen")
+
+
+@pytest.mark.parametrize(
+    ("failure", "stall_s", "outage_s", "is_repeated"),
+    [
+        (NotKept, 1, 1, False),
+        (NotKept, 0, 3, True),
+        (NotKept, 3, 0, True),
+        (Late, LATE_S, 60, False),
+        (Late, LATE_S + 1, 0, True),
+        (AssertionError, 60, 60, False),
+    ],
+)
+def test_way_is_played_again_only_if_a_measured_delay_explains_its_failure(failure, stall_s, outage_s, is_repeated):
+    assert is_inconclusive(failure(), 10, stall_s=stall_s, outage_s=outage_s) is is_repeated
