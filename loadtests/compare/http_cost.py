@@ -178,6 +178,7 @@ async def measure(
         await asyncio.wait(workers, timeout=seconds, return_when=asyncio.FIRST_COMPLETED)
         until, used_s = time.monotonic(), [meter.seconds() for meter in meters]
     finally:
+        log.stopping = True  # redis-py can swallow a cancellation.
         for task in workers:
             task.cancel()
         results = await asyncio.gather(*workers, return_exceptions=True)
