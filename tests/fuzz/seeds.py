@@ -23,6 +23,7 @@ from holdfast_shard.machine.move_records import (
     ExportSlots,
     ImportSlots,
     MovedCounter,
+    MovedKey,
     MovedMark,
     MovedRequest,
     PauseSlots,
@@ -67,6 +68,7 @@ def _move_steps() -> list[bytes]:
     rows = (
         MovedCounter(1, 9),
         MovedMark(1, 1, "q/a", 2, 9, 5000),
+        MovedKey(1, 1, "q/a", 1, b"v", 8, 5000, 7, "key", (4, "why")),
         MovedRequest(1, 3, bytes(16), 5, True, True, 9, None),
     )
     steps = [PauseSlots(1, (0, 2), 250), ExportSlots(1, (0, 2)), ImportSlots(1, (1, 3), rows, 7, 8, 9), EndOldClaims(1)]
@@ -82,6 +84,8 @@ def _machine() -> LockMachine:
     one.permits("s", 1, 2)
     two.acquire("a", wait=5000)
     one.acquire("b", ttl=100)
+    one.op(Kind.CREATE, "k", options=Options(mode=1, metadata=b"v"))
+    one.op(Kind.FORCE, "k")
     cluster.client().acquire("a", steal=True, wait=5000)
     cluster.client(3).run(_coordination())
     cluster.entry(frame(0, section(0, 0, [Op(Kind.MOVE, options=Options(change=each)) for each in _move_steps()[:2]])))
@@ -113,6 +117,7 @@ def seeds() -> dict[str, list[bytes]]:
     """Return the seed inputs for each target. Mutated seeds are also tried with the other targets."""
     register = OperationBatch(0, 0, bytes([Kind.REGISTER]), [0], [""], [0], [0], [0], [0], {})
     body = frame(1, section(1, 1, [Op(Kind.ACQUIRE, 1, "a", options=Options(mode=1))]))
+    writes = [Op(kind, int(kind), "k", options=Options(mode=1, metadata=b"v")) for kind in (Kind.CREATE, Kind.UPDATE)]
     beat: list[peers.Message] = [peers.Append(1, 1, 0, 0, 0, [(1, b"x")]), peers.Beat([(1, 1, 0, 0)])]
     table = messages.SlotTable(1, b"\x01\x00")
     arrangement = Arrangement(0, (Wanted(1, (2, 3)), Committed(1, (1, 2), 5, 0), Wanted(1, (2,))))
@@ -122,7 +127,7 @@ def seeds() -> dict[str, list[bytes]]:
     arranged = MetaMachine(META)
     arranged.apply(1, 1, build_entry(1, 5, [arrange]))
     good = {
-        "frame": [frame(1, register), body],
+        "frame": [frame(1, register), body, frame(1, section(1, 1, writes))],
         "move_step": _move_steps(),
         "answers": [encode(Answers(b"\x05", [0], [0], {0: [2, "why"]}))],
         "events": [encode([Event(1, 1, 3, 2, 2, "a", 9, 0, 1, 3, "deploy")])],

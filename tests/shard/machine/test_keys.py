@@ -114,7 +114,9 @@ def test_operations_on_leases_and_tokens_cannot_change_a_key(cluster, one) -> No
         assert one.keepalive(lease, ttl=99_000).status == one.op(Kind.END, lease=lease).status == Status.LEASE_ENDED
     one.op(Kind.CANCEL, "a", token=seq)
     for kind in (Kind.RENEW, Kind.SETTLE, Kind.PROCLAIM):
-        assert "Redis" in one.op(kind, "a", token=token, ttl=99_000).detail
+        refusal = one.op(kind, "a", token=token, ttl=99_000)
+        assert refusal.status == Status.INVALID
+        assert "Redis" in refusal.detail
     assert one.op(Kind.FINISH, "a", token=token, lease=MarkKind.WINDOW).status == Status.NOT_HELD
     assert (state(one, "a"), one.view("a").marks) == (before, ())
 
@@ -151,7 +153,8 @@ def test_revoked_key_can_be_deleted_by_its_value(one) -> None:
 @pytest.mark.parametrize("revoke", REVOCATIONS.values(), ids=REVOCATIONS)
 def test_key_without_ttl_is_broken_only_with_now(one, revoke) -> None:
     refusal = revoke(one, create(one, "a", ttl=FOREVER).token)
-    assert (refusal.status, "'now'" in refusal.detail) == (Status.INVALID, True)
+    assert refusal.status == Status.INVALID
+    assert "'now'" in refusal.detail
     assert (state(one, "a").type, one.view("a").waiters) == (STRING, 0)
     assert one.op(Kind.FORCE, "a", options=Options(now=True)).status == Status.OK
     assert state(one, "a") == FREE
