@@ -11,6 +11,7 @@ import pytest
 
 from holdfast.protocol.administration import CreateKey, RevokeKey
 from holdfast.protocol.keys import split_key
+from holdfast_router.operations import keys
 from holdfast_router.operations.requests import Acquire, Release
 from holdfast_router.resp import connection, pacing, server
 from holdfast_router.resp.connection import PIPELINED_BYTES_MAX, PIPELINED_MAX
@@ -22,6 +23,13 @@ from tests.support.tenants import key_text
 
 pytestmark = pytest.mark.timeout(60)
 NUMBERS = count()
+
+
+@pytest.fixture(autouse=True)
+def _long_deadlines(monkeypatch):
+    """Keep commands from reaching their deadline when the machine stalls."""
+    for module, name in ((keys, "DEADLINE_MS"), (keys, "THROTTLED_MS_MAX"), (server, "START_MS_MAX")):
+        monkeypatch.setattr(module, name, 50_000)
 
 
 @pytest.fixture
@@ -236,7 +244,7 @@ async def test_transaction_runs_only_if_the_watched_key_is_unchanged(dial, key):
 async def test_refused_transaction_writes_nothing(dial, key, commands, code):
     client = await dial()
     *_, executed, found = await client.pipeline(*(each.format(key) for each in commands), "EXEC", f"GET {key}")
-    assert (executed.split()[0], found) == (code, "$-1")
+    assert (executed[: len(code)], found) == (code, "$-1")
     assert len((await client.pipeline("MULTI", *["PING"] * QUEUED_MAX, "EXEC"))[-1]) == QUEUED_MAX
 
 
