@@ -97,14 +97,19 @@ class Run:
 
     def _block(self, statements: list[Node]) -> list[Value] | None:
         """Run statements. Return the values of a ``return``, ``_BREAK``, or None at the end of the block."""
-        for kind, line, operand, _ in statements:
+        for statement in statements:
+            kind, line, operand = statement.kind, statement.line, statement.operand
             self._spend(1)
             outcome = None
             if kind == "=":
                 self._assign(line, *operand)
             elif kind == "if":
-                branches, otherwise = operand
-                outcome = self._block(next((body for test, body in branches if is_true(self._value(test))), otherwise))
+                branches, chosen = operand
+                for test, body in branches:
+                    if is_true(self._value(test)):
+                        chosen = body
+                        break
+                outcome = self._block(chosen)
             elif kind == "for":
                 outcome = self._loop(line, *operand)
             else:
@@ -115,6 +120,9 @@ class Run:
 
     def _assign(self, line: int, targets: list[list[Node]], expressions: list[list[Node]]) -> None:
         self._spend(len(targets))
+        if len(targets) == 1 and (only := targets[0][-1]).kind == "local":  # by far the most common assignment
+            self._locals[only.operand] = (self._values(expressions) or [None])[0]
+            return
         places = [
             (self._value(target[:-1]), self._value(target[-1].operand)) if len(target) > 1 else (None, None)
             for target in targets
@@ -153,7 +161,7 @@ class Run:
         self._line = line
         if not callable(function):
             raise _type_error("call", function, source)
-        name = c_string(source.origin[1]).decode("latin-1") if source.origin else "?"
+        name = source.origin[1] if source.origin else b"?"
         return function(Call(name, arguments, self._spend, self._store, self._command))
 
     def _values(self, expressions: list[list[Node]]) -> list[Value]:
@@ -161,7 +169,7 @@ class Run:
         if not expressions or (last := expressions[-1])[-1].kind != "call":
             return [self._value(each) for each in expressions]
         self._spend(1)
-        values = [self._value(each) for each in expressions[:-1]]
+        values = [self._value(each) for each in expressions[:-1]] if len(expressions) > 1 else []
         return values + self._call(self._value(last[:-1]), last[-2], self._values(last[-1].operand), last[-1].line)
 
     def _value(self, expression: list[Node]) -> Value:
@@ -169,13 +177,16 @@ class Run:
         value: Value = None
         source = expression[0]
         for node in expression:
-            kind, self._line, operand, _ = node
+            kind, self._line, operand = node.kind, node.line, node.operand
             if kind == "constant":
                 value = operand
             elif kind == "local":
                 value = self._locals[operand]
             elif kind == "global":
                 value = self._globals.get(operand) or _missing_global(operand)
+            elif kind == "index" and isinstance(value, Table):
+                key, self._line = self._value(operand), node.line
+                value = value.get(key)
             elif kind == "call":
                 value = (self._call(value, source, self._values(operand), node.line) or [None])[0]
             elif kind == "table":
@@ -251,9 +262,9 @@ def _unary(kind: str, value: Value, source: Node) -> Value:
 
 def _binary(kind: str, left: Value, left_source: Node, right: Value, right_source: Node) -> Value:
     if kind == "index":
-        if not isinstance(table := STRING_METHODS if isinstance(left, bytes) else left, Table):
+        if not isinstance(left, bytes):
             raise _type_error("index", left, left_source)
-        return table.get(right)
+        return STRING_METHODS.get(right)
     if kind in ("==", "~="):
         return (type(left) is type(right) and left == right) == (kind == "==")
     if kind == "..":

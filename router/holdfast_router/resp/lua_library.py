@@ -34,7 +34,7 @@ _INTEGER: Final = re.compile(rb"([-+]?)(0x(?=[0-9a-f]))?([0-9a-z]+)")
 class Call:
     """The arguments of a call to the library, and the parts of the run that the library can use."""
 
-    name: str
+    name: bytes
     values: list[Value]
     spend: Callable[[int], None]
     """Counts steps. A function calls it before any work that grows with its input."""
@@ -42,7 +42,7 @@ class Call:
     command: Callable[[list[bytes]], Reply]
 
     def bad_argument(self, index: int, problem: str) -> LuaError:
-        return LuaError(f"bad argument #{index + 1} to '{self.name}' ({problem})")
+        return LuaError(f"bad argument #{index + 1} to '{c_string(self.name).decode('latin-1')}' ({problem})")
 
     def value(self, index: int, expected: str = "") -> Value:
         if index >= len(self.values):

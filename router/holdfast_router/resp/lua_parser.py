@@ -10,6 +10,8 @@ import re
 from collections.abc import Callable, Iterator
 from typing import Any, Final, NamedTuple, TypeVar
 
+from msgspec import Struct
+
 from .arguments import strtod
 from .lua_values import check_string, unsupported
 from .replies import Error, Refused
@@ -51,7 +53,7 @@ class Token(NamedTuple):
     value: float | bytes | None = None
 
 
-class Node(NamedTuple):
+class Node(Struct, frozen=True):
     """A statement, or one operation of an expression."""
 
     kind: str

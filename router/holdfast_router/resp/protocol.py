@@ -11,6 +11,8 @@ ANONYMOUS_BYTES_MAX: Final = 4 << 10
 COMMAND_BYTES_MAX: Final = 64 << 10
 """The maximum size of an encoded command before authentication, and after it."""
 
+_SHORT_BYTES_MAX: Final = 1024
+_SHORT_COUNTS: Final = {b"*%d\r\n" % count: count for count in range(1, 10)}
 _LENGTH: Final = re.compile(rb"(0|-?[1-9][0-9]{0,17})\r")
 _WORD: Final = re.compile(rb"""([^\s"']*+)(?:"((?:\\.|[^"\\])*+)"|'((?:\\'|[^'])*+)')?(?:\s++|\Z)""", re.DOTALL)
 _ESCAPE: Final = re.compile(rb"\\(?:x([0-9a-fA-F]{2})|(.))", re.DOTALL)
@@ -54,7 +56,11 @@ class Parser:
             Refused: The command was larger than ``bytes_max``, and has been skipped.
             ProtocolError: The stream is invalid. The parser cannot be used any more.
         """
+        if not self.buffer:
+            return None
         if not self._missing:
+            if not self._searched and (command := self._take_short(bytes_max)) is not None:
+                return command
             self._size, self._arguments = 0, []
             if (line := self._line(bytes_max)) is None:
                 return None
@@ -67,6 +73,20 @@ class Parser:
         if self._size > bytes_max:
             raise Refused(f"ERR a command must be at most {bytes_max} bytes, got {self._size}")
         return self._arguments, self._size
+
+    def _take_short(self, bytes_max: int) -> tuple[list[bytes], int] | None:
+        """Take a short command in one step, if it is complete and no argument contains a line break.
+
+        Nearly all commands are like this. Splitting only guesses the arguments, so their lengths are then compared.
+        """
+        count = _SHORT_COUNTS.get(bytes(self.buffer[:4]), 0)
+        *lines, rest = (start := bytes(self.buffer[: min(_SHORT_BYTES_MAX, bytes_max)])).split(b"\r\n", 2 * count + 1)
+        arguments = lines[2::2]
+        if not count or len(arguments) != count or lines[1::2] != [b"$%d" % len(each) for each in arguments]:
+            return None
+        size = len(start) - len(rest)
+        del self.buffer[:size]
+        return arguments, size
 
     def _take_argument(self, bytes_max: int) -> bool:
         buffer = self.buffer
