@@ -120,10 +120,12 @@ class Caller:
         self._what = f"{self._who}.{number}.{self._process.name}"
         self._watch.world.note(f"{self._what} {step.what} {step.name}")
         self._front = Grpc(self._application.machine.key) if step.number % 2 else self._http
+        since = self._watch.world.now
         try:
             await getattr(self, step.what)(step)
         except Refused as refused:
-            self._check_deserved(refused)
+            if refused.code != "invalid-argument" or not self._watch.keys.excuses_refusal(step.name, since):
+                self._check_deserved(refused)
             self._watch.world.count(f"outcome: {refused.code}")
         except NoAnswer:
             self._watch.world.count("outcome: no answer")

@@ -23,6 +23,8 @@ class KeyLog:
         """The values that were written to each name, with the token that the key had afterwards."""
         self._taken_until: dict[str, float] = {}
         """The last time at which each name was held, awaited or closed."""
+        self._lasting_until: dict[str, float] = {}
+        """The last time at which a key without a TTL held each name."""
         self.revoked: set[tuple[str, int]] = set()
 
     def token_of(self, name: str, value: str) -> int:
@@ -31,6 +33,12 @@ class KeyLog:
 
     def was_taken(self, name: str, since: float) -> bool:
         return self._taken_until.get(name, -inf) >= since
+
+    def excuses_refusal(self, name: str, since: float) -> bool:
+        """Return whether a key without a TTL was in the way of a steal, a break or a release that began then."""
+        if is_excused := self._lasting_until.get(name, -inf) >= since:
+            self._watch.world.count("state: key without a TTL not revoked")
+        return is_excused
 
     def note_operation(self, done: Operation) -> None:
         """Record an operation when it is first answered, and check that no string is written twice."""
@@ -52,8 +60,14 @@ class KeyLog:
 
     def note_row(self, name: str, lock: Lock | None, clock_ms: int) -> None:
         """Record a name's row after an entry that has touched it."""
-        if lock is not None and (lock.holders or lock.queue or lock.closed_until > clock_ms):
-            self._taken_until[name] = inf
-            self.revoked.update((name, hold.token) for hold in lock.holders if hold.revocation is not None)
-        elif self._taken_until.get(name) == inf:
-            self._taken_until[name] = self._watch.world.now
+        is_taken = lock is not None and bool(lock.holders or lock.queue or lock.closed_until > clock_ms)
+        self._note(self._taken_until, name, is_taken)
+        self._note(self._lasting_until, name, lock is not None and lock.is_held_forever)
+        if lock is not None and lock.key is not None and lock.key.revocation is not None:
+            self.revoked.add((name, lock.key.token))
+
+    def _note(self, until: dict[str, float], name: str, is_so: bool) -> None:
+        if is_so:
+            until[name] = inf
+        elif until.get(name) == inf:
+            until[name] = self._watch.world.now

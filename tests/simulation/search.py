@@ -176,6 +176,7 @@ KEY_STATES = (
     "key shortened",
     "key without a TTL granted",
     "key without a TTL moved",
+    "key without a TTL not revoked",
     "keys restored",
     "member of a sorted set",
     "revoked key looks foreign",

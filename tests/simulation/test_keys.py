@@ -75,6 +75,13 @@ def test_revoked_key_stays_closed_while_its_holder_relies_on_it(robbery: str) ->
     _check(holder, robber, _sdk(Step("hold", "a"), after_s=0.1), reaches=("revoked key looks foreign",))
 
 
+def test_key_without_a_ttl_is_taken_only_with_now() -> None:
+    robber = _sdk(Step("steal", "a"), Step("force", "a"), Step("steal_now", "a"), after_s=0.2)
+    _check(
+        _redis(Step("take_for_ever", "a", hold=0.5)), robber, reaches=("key without a TTL not revoked", "stolen now")
+    )
+
+
 @pytest.mark.parametrize("keeper", ["cache", "agent"])
 def test_key_recalls_a_negative_cache_or_a_delegated_hold(keeper: str) -> None:
     if keeper == "cache":

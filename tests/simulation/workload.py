@@ -11,6 +11,7 @@ import holdfast
 from holdfast.errors import (
     AlreadyHeld,
     CapacityMismatch,
+    InvalidArgument,
     LockLost,
     LockTimeout,
     NotHeld,
@@ -102,8 +103,12 @@ class Applier:
                 await asyncio.sleep(step.think)
             elif step.what in LEFT_BEHIND:
                 continue
+            since = self.watch.world.now
             try:
                 await worker.do(step, self._next[number])
+            except InvalidArgument:
+                if not self.watch.keys.excuses_refusal(step.name, since):
+                    raise
             except TROUBLE as error:
                 self.watch.world.count(f"outcome: {type(error).__name__}")
         self._over[number] = True
