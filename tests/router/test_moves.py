@@ -14,6 +14,7 @@ from holdfast.protocol.limits import SLOTS
 from holdfast.protocol.messages import MetaDelta, Msg, SlotTable, decode_roles
 from holdfast_router.operations import requests
 from holdfast_router.operations.requests import Acquire, Check, CreateSession, EndSession, KeepSession, Release
+from tests.router.resp.raw_client import listening
 from tests.router.routers import Node
 from tests.support.polling import until
 
@@ -92,3 +93,32 @@ async def test_sessions_history_and_usage_outlast_added_and_drained_groups(own):
     for session in sessions:
         await call("end_session", EndSession(session=session))
     assert not (await call("list_sessions", requests.ListSessions())).sessions
+
+
+@pytest.mark.long
+async def test_redis_keys_stay_usable_and_a_scan_continues_while_their_slots_move(own):
+    node, router = own
+    names = [f"key/{number}" for number in range(60)]
+
+    def administer(request):
+        return router.operations.administer(node.caller(router, node.operator_key), request)
+
+    await administer(UpgradeCluster())
+    await until(lambda: all(role.level == NEWEST for role in router._groups.roles()), 20)
+    async with listening(router, node.key) as dial, asyncio.timeout(120):
+        client = await dial()
+        assert set(await client.pipeline(*(f"SET {name} mine NX" for name in names))) == {"+OK"}
+        tokens = await client.pipeline(*(f"HOLDFAST.TOKEN {name} mine" for name in names))
+        cursor, found = await client.call("SCAN 0 COUNT 5")
+        shown = await administer(SetCluster(groups=2))
+        while not shown.settled:
+            replies = await client.pipeline("KEYS *", *(f"SET {name} other NX" for name in names[:10]))
+            assert "+OK" not in replies
+            assert isinstance(replies[0], str) or len(replies[0]) == len(set(replies[0]))
+            await asyncio.sleep(0.05)
+            shown = await administer(ShowCluster())
+        while cursor != "0":
+            cursor, more = await client.call(f"SCAN {cursor} COUNT 5")
+            found += more
+        assert sorted(found) == sorted(names)
+        assert await client.pipeline(*(f"HOLDFAST.TOKEN {name} mine" for name in names)) == tokens

@@ -8,6 +8,7 @@ from pathlib import Path
 from urllib.parse import urlencode
 
 import pytest
+import redis
 from selenium.webdriver.common.action_chains import ActionChains
 from selenium.webdriver.common.keys import Keys
 
@@ -247,6 +248,21 @@ def test_lock_is_broken_after_confirmation(served: Served, browser: Browser) -> 
     assert browser.texts("#news") == ["The lock was broken"]
     browser.one("main td", "reason: its <b>host</b> is gone")
     assert [row["Reason"] for row in browser.rows("History")] == ["broken: its <b>host</b> is gone"]
+
+
+def test_redis_key_without_ttl_is_shown_as_such_and_can_be_broken(served: Served, browser: Browser) -> None:
+    with redis.Redis.from_url(served.cluster.resp_url) as client:
+        client.set("from-redis", "mine")
+    browser.sign_in(served.cluster.api_key)
+    browser.open("lock?name=from-redis")
+    (holder,) = browser.rows("Holders")
+    assert {"mine", "never", "exclusive, Redis string"} <= set(holder.values())
+    browser.press("Break lock")
+    browser.one("dialog p", "A Redis client cannot be notified")
+    browser.one("dialog input[name=reason]").send_keys("test")
+    browser.one("dialog input[name=now]").click()
+    browser.press("Break lock", within="dialog")
+    browser.one("main .empty", "This lock is not held")
 
 
 def test_session_can_be_ended_from_sessions_page(served: Served, browser: Browser) -> None:

@@ -8,11 +8,13 @@ from typing import Any
 
 import grpc
 import pytest
+import redis
 from google.protobuf.duration_pb2 import Duration
 
 from holdfast.cluster import LocalCluster
 from holdfast.v1 import admin_pb2 as pb
 from holdfast.v1 import sessions_pb2 as spb
+from holdfast.v1.locks_pb2 import GetRequest
 from tests.router.grpc.calling import Api, refused
 
 
@@ -108,3 +110,17 @@ async def test_join_tokens_and_removals(operator: Api) -> None:
     zero = await refused(operator.admin("CreateJoinToken", pb.CreateJoinTokenRequest(ttl=Duration())))
     unknown = await refused(operator.admin("RemoveNode", pb.RemoveNodeRequest(node=99)))
     assert (zero.status, unknown.status) == (grpc.StatusCode.INVALID_ARGUMENT, grpc.StatusCode.NOT_FOUND)
+
+
+async def test_redis_keys_are_shown_with_their_type_and_lack_of_a_ttl(
+    service: LocalCluster, operator: Api, api: Api
+) -> None:
+    with redis.Redis.from_url(service.resp_url) as client:
+        client.set("redis/string", "mine", ex=600)
+        client.zadd("redis/set", {"mine": 1})
+    for name, expected in (("redis/string", ("string", False)), ("redis/set", ("zset", True))):
+        own = await api.locks("Get", GetRequest(name=name))
+        shown = await operator.admin("GetTenantLock", pb.GetTenantLockRequest(tenant="default", name=name))
+        assert [(each.redis_type, each.persistent) for each in (*own.lock.holders, *shown.lock.holders)] == [
+            expected
+        ] * 2

@@ -11,6 +11,7 @@ import time
 import grpc
 import httpx
 import pytest
+import redis
 from opentelemetry.exporter.otlp.proto.http.trace_exporter import OTLPSpanExporter
 from opentelemetry.sdk.resources import Resource
 from opentelemetry.sdk.trace import TracerProvider
@@ -179,6 +180,24 @@ async def test_exemplars_refer_to_spans_and_all_metrics_are_exported(cluster, re
     shown = [each.exemplar.labels for each in families["holdfast_tenant_request_seconds"] if each.exemplar]
     assert {"trace_id": trace_id, "span_id": ids["router get"].hex()} in shown
     await until(lambda: families.keys() <= {metric.name.replace(".", "_") for _, metric in receiver.metrics()})
+
+
+async def test_redis_commands_are_traced_without_their_values_or_scripts(receiver):
+    script = "return redis.call('del', KEYS[1]) -- private"
+    with (
+        LocalCluster(shape=Shape(1, 1, 1), otlp_endpoint=receiver.url, trace_ratio=1) as cluster,
+        redis.Redis.from_url(cluster.resp_url) as client,
+    ):
+        assert client.set("traced", "private", nx=True, ex=60)
+        assert client.eval(script, 1, "traced", "private") == 1
+        for command, operation in (("SET", "router create"), ("EVAL", "router update")):
+            (root,) = await until(lambda name=command: [span for _, span in receiver.spans() if span.name == name])
+            trace_id = root.trace_id.hex()
+            await until(lambda wanted={operation, "commit"}, at=trace_id: spans_of(receiver, at).keys() >= wanted)
+            spans = {name: span for name, (_, span) in spans_of(receiver, trace_id).items()}
+            assert spans[operation].parent_span_id == root.span_id
+            assert attributes_of(spans[operation])["holdfast.lock.name"] == "traced"
+            assert "private" not in str(spans)
 
 
 async def test_unresponsive_collector_blocks_neither_locks_nor_shutdown(monkeypatch):
