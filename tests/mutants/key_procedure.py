@@ -17,6 +17,10 @@ def _caught_by(test: str) -> tuple[Selection]:
     return (Selection((f"tests/router/operations/test_keys.py::{test}",)),)
 
 
+def _shows_revoked(self, state, name):
+    self._run(state.revoked or state, name)
+
+
 MUTANTS = (
     Mutant(
         "key procedure: a write does not depend on the value that was compared",
@@ -35,6 +39,12 @@ MUTANTS = (
         Promise.ONE_HOLDER,
         patch(Key, "_check_writable", lambda _: None),
         _caught_by("test_foreign_name_matches_no_value_and_cannot_be_changed"),
+    ),
+    Mutant(
+        "key procedure: a revoked key is visible to every function",
+        Promise.ONE_HOLDER,
+        patch(key_procedure.Procedure, "_run_on_real", _shows_revoked),
+        _caught_by("test_revoked_sorted_set_is_visible_only_to_a_function_that_deletes_it"),
     ),
     Mutant(
         "key procedure: a delayed update overtakes a later one",

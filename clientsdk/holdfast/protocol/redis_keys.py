@@ -50,13 +50,16 @@ def key_digest(key_type: int, value: bytes) -> bytes:
     return blake2b(bytes([key_type]) + value, digest_size=DIGEST_BYTES).digest()
 
 
-def key_view(lock: LockView) -> KeyView:
-    """Convert the result of GET, or a row of LIST, to the state that a Redis client sees."""
+def key_view(lock: LockView, *, show_revoked: bool = False) -> KeyView:
+    """Convert the result of GET, or a row of LIST, to the state that a Redis client sees.
+
+    A revoked key is foreign, unless ``show_revoked`` is set.
+    """
     if not lock.holders:
         is_closed = lock.closed_ms or lock.waiters
         return KeyView(KeyType.FOREIGN, b"", max(lock.closed_ms, 1)) if is_closed else KeyView(KeyType.FREE)
     holder = lock.holders[0]
     remaining_ms = FOREVER if holder.deadline == FOREVER else holder.remaining_ms
-    if not holder.key_type or holder.leaving:
+    if not holder.key_type or (holder.leaving and not show_revoked):
         return KeyView(KeyType.FOREIGN, b"", remaining_ms)
     return KeyView(holder.key_type, holder.metadata, remaining_ms, holder.deadline, holder.token)

@@ -70,6 +70,14 @@ class Procedure(Generic[T]):
         self.has_write = key.has_write and self._error is None
         self.steps += key.steps
 
+    def _run_on_real(self, state: KeyState, name: str) -> None:
+        """Run the function on the real state. It sees a revoked key only if it then deletes that key."""
+        if state.revoked is not None:
+            self._run(state.revoked, name)
+            if self.has_write and not self.key.exists:
+                return
+        self._run(state, name)
+
     def guess(self, values: Sequence[bytes]) -> None:
         """Run the function on strings with each of these values, until a run writes."""
         for value in values[:GUESSES_MAX] or (b"",):
@@ -88,18 +96,18 @@ class Procedure(Generic[T]):
         check_name(name)
         check_permission(self._caller.principal, KeyRole.READ, name)
         if not self.has_write:
-            self._run(await _read(core, name), name)
+            self._run_on_real(await _read(core, name), name)
         while self.has_write:
             try:
                 state = await self._write(core, name, longest_ttl_ms)
             except (InvalidArgument, QuotaExceeded):
                 # The function may write something else, or nothing, to the real state.
                 state = await _read(core, name)
-                if state.version == self.key.initial.version:
+                if (state.revoked or state).version == self.key.initial.version:
                     raise
             if state is None:
                 return
-            self._run(state, name)
+            self._run_on_real(state, name)
 
     def result(self) -> T:
         """Return the reply of the last run, or raise its error."""
@@ -196,7 +204,11 @@ async def _read(core: ClientCore, name: str) -> KeyState:
     answer = await ask(core, Kind.GET, name)
     if answer.status != Status.OK:
         raise refusal(answer.status, answer.detail, name, None)
-    return _state_of(core, key_view(msgspec.convert(answer.detail, LockView)))
+    lock = msgspec.convert(answer.detail, LockView)
+    state = _state_of(core, key_view(lock))
+    if state.is_foreign and (revoked := key_view(lock, show_revoked=True)).type != KeyType.FOREIGN:
+        return msgspec.structs.replace(state, revoked=_state_of(core, revoked))
+    return state
 
 
 def _state_of(core: ClientCore, view: KeyView) -> KeyState:

@@ -30,6 +30,8 @@ class KeyState(Struct, frozen=True):
     token: int = 0
     is_foreign: bool = False
     """Whether the name is taken, but not by a key that is in force. It then looks like a string with a random value."""
+    revoked: KeyState | None = None
+    """The revoked key that makes the name foreign, if it is known. A function may delete it."""
 
     @property
     def version(self) -> tuple[int, bytes, int]:

@@ -39,6 +39,8 @@ DEADLINE_MS: Final = 3_900
 KEY_TIMEOUT_MS: Final = 3_500.0
 """The timeout of one read or write. It ends before the deadline, because only the core knows if a write was sent."""
 THROTTLED_MS_MAX: Final = 2_000
+FLUSH_MS: Final = 2_500
+"""The time after which a flush starts no further page, so that its last deletions are confirmed before the deadline."""
 STEPS_PER_OPERATION: Final = 200
 """The number of Lua tokens parsed, or steps run, that cost one more operation."""
 INCLUDED_WRITES: Final = 2
@@ -146,35 +148,42 @@ class KeyOperations:
         return names
 
     async def flush(self, caller: Caller, prefix: str, is_included: Callable[[str], bool]) -> None:
-        """Delete the included keys under ``prefix``, page by page. Foreign names stay."""
+        """Delete the included keys under ``prefix``, page by page. The holds of other interfaces stay.
+
+        The deletions are not charged, because each key was charged when it was created. If they take too long, the
+        flush stops after a page and asks to be repeated.
+        """
         check_permission(caller.principal, KeyRole.ADMIN, prefix)
-        has_begun = False
+        sent = 0
 
         async def delete_page(slot: int, _: Caller, asked: ListLocks) -> int:
-            nonlocal has_begun
+            nonlocal sent
             slot, views = await self._page(slot, LIST_PAGE_MAX, caller, asked)
             core, deletion = self._core_of(caller.tenant), Options(mode=int(KeyType.FREE))
-            names = [view.name for view in views if key_view(view).type != KeyType.FOREIGN and is_included(view.name)]
-            self._charge(caller.tenant, len(names))
-            has_begun |= bool(names)
+            keys = (view.name for view in views if key_view(view, show_revoked=True).type != KeyType.FOREIGN)
+            names = list(filter(is_included, keys))
+            sent += len(names)
             answers = await asyncio.gather(*(write(core, Kind.UPDATE, name, deletion) for name in names))
             for name, (status, _token, detail) in zip(names, answers, strict=True):
                 if status not in (Status.OK, Status.BUSY):
                     raise refusal(status, detail, name, None)
             return slot
 
-        async def delete_all() -> None:
+        async def delete_pages() -> int:
             async with self._audited(caller, "lock.flush", f"{prefix}*"):
                 cursor = 0
                 try:
                     while cursor := await self._listed(caller, prefix, partial(delete_page, cursor)):
-                        pass
+                        if sent and caller.elapsed_ms() >= FLUSH_MS:
+                            break
                 except HoldfastError as error:
-                    if has_begun:
+                    if sent:
                         raise OutcomeUnknown(f"only some keys may have been deleted: {error}") from None
                     raise
+                return cursor
 
-        await _in_time(caller, delete_all, lambda: has_begun)
+        if await _in_time(caller, delete_pages, lambda: sent > 0):
+            raise Unavailable(f"the flush ran out of time after {sent} keys: send it again to delete the rest")
 
     async def _listed(self, caller: Caller, prefix: str, carry_out: Callable[[Caller, ListLocks], Awaitable[T]]) -> T:
         result: T = await _in_time(caller, partial(self._admitted, caller, ListLocks(prefix=prefix), carry_out))
@@ -185,8 +194,9 @@ class KeyOperations:
         core = self._core_of(caller.tenant)
         pages = await asyncio.gather(*(_slots(core, group, asked.prefix, slot, count) for group in core.all_groups()))
         end = min(reached for reached, _ in pages)
-        views = (view for _, page in pages for view in page if slot_of(caller.tenant, view.name) < end)
-        return end % SLOTS, [view for view in views if key_view(view).type != KeyType.FREE]
+        # Two groups may both list a name that is moving between them.
+        views = {view.name: view for _, page in pages for view in page if slot_of(caller.tenant, view.name) < end}
+        return end % SLOTS, [view for view in views.values() if key_view(view).type != KeyType.FREE]
 
 
 _NO_EFFECT: Final = NotHeld("the command has changed nothing")

@@ -20,7 +20,7 @@ from holdfast_router.admission.limiter import RateLimiter
 from holdfast_router.console.recipes import FINDERS
 from holdfast_router.operations import Caller, keys
 from holdfast_router.operations.key_procedure import PRIORITY_STEPS_MAX
-from holdfast_router.operations.key_state import STRING, Locked
+from holdfast_router.operations.key_state import SORTED_SET, STRING, Locked
 from holdfast_router.operations.keys import error_text
 from holdfast_router.operations.local_link import LocalLink
 from holdfast_router.operations.requests import Acquire, Get, Release
@@ -213,6 +213,21 @@ async def test_revoked_key_can_be_released_but_not_extended(user):
     assert await user.run("revoked", release)
 
 
+async def test_revoked_sorted_set_is_visible_only_to_a_function_that_deletes_it(user):
+    def leave(key, rest):
+        if key.type != SORTED_SET:
+            return False
+        key.store(SORTED_SET, rest) if rest else key.delete()
+        return True
+
+    await user.run("set", lambda key: (key.store(SORTED_SET, b"members"), key.expire(60_000)))
+    await user.operations.administer(user.caller, BreakLock("set"))
+    assert not await user.run("set", leave, b"others")
+    assert await user.run("set", lambda key: key.value) != b"members"
+    assert await user.run("set", leave, b"")
+    assert await user.run("set", take)
+
+
 async def test_role_and_prefix_are_enforced_even_if_the_key_is_held(node, router, user):
     reader, prefixed = User(node, router, READER), User(node, router, PREFIXED)
     await user.run("guarded", take)
@@ -244,6 +259,23 @@ async def test_scan_returns_each_name_once_and_flush_deletes_only_included_keys(
     assert sorted(await user.keys.names(user.caller, "")) == ["k/0", "k/foreign", "other"]
     audit = await user.operations.administer(user.caller, ListAudit(action="lock.flush"))
     assert audit.records[-1]["target"] == "k/*"
+
+
+async def test_flush_costs_no_rate_per_key_and_can_be_repeated_when_it_runs_out_of_time(user, monkeypatch):
+    user = await user.new_tenant(rate=1, burst=1000)
+    await asyncio.gather(*(user.run(f"k/{number}", take) for number in range(60)))
+    await user.operations.administer(user.caller, BreakLock("k/0"))
+    with monkeypatch.context() as patch:
+        patch.setattr(keys, "LIST_PAGE_MAX", 4)
+        patch.setattr(keys, "FLUSH_MS", 0)
+        with pytest.raises(HoldfastError, match="send it again") as raised:
+            await user.keys.flush(user.caller, "", bool)
+    left = len(await user.keys.names(user.caller, ""))
+    assert error_text(raised.value).startswith(f"TRYAGAIN the flush ran out of time after {60 - left} keys")
+    before = user.operations.rate_limit_status(user.caller).remaining
+    await user.keys.flush(user.caller, "", bool)
+    assert before - user.operations.rate_limit_status(user.caller).remaining < left
+    assert await user.keys.names(user.caller, "") == []
 
 
 async def test_holders_of_a_throttled_tenant_keep_their_priority(user, monkeypatch):

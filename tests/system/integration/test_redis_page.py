@@ -82,6 +82,11 @@ async def test_library_and_sdk_exclude_each_other(
         async with client.lock(name, wait=0) as after:
             assert after.token > holder.token
 
+        assert await step("acquire")
+        await client.force_release(name)
+        assert await step("release")
+        assert not (await client.get(name)).held
+
 
 async def test_token_example_prints_the_token_of_its_grant(client: holdfast.Client, settings: dict[str, str]) -> None:
     (example,) = examples("Fencing tokens", "python")
