@@ -160,8 +160,8 @@ class Watch:
         """The abandoned acquires, each with the copies whose connections the caller closed."""
         self.ended: dict[str, Process] = {}
         """The recipe calls that have ended. Their process must release their locks unless it dies first."""
-        self.on_entry: list[Callable[[LockMachine, int], None]] = []
-        """Further checks of the rows after each entry, with its index."""
+        self.on_entry: list[Callable[[LockMachine, int, int], None]] = []
+        """Further checks of the rows after each entry, with its group and index."""
         self.hung_up: dict[tuple[str, str], float] = {}
         """The time at which the HTTP or gRPC caller of each abandoned acquire disconnected."""
         self.robbers: set[str] = set()
