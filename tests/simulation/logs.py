@@ -136,8 +136,8 @@ class Logs:
         self._queues: dict[str, list[Place]] = {}
         self._tokens: dict[str, set[int]] = {}
         """Every token that a name ever had, in any group."""
-        self._places: dict[str, Place] = {}
-        """The acquire to which each name was last granted."""
+        self._places: dict[str, tuple[int, Place]] = {}
+        """The group and the acquire to which each name was last granted."""
         self._nodes: dict[int, NodeMachine] = {}
         self._entries: dict[int, Entries] = {}
         self._costs: dict[int, Costs] = {}
@@ -303,12 +303,12 @@ class Logs:
                     world.count("state: expired under a partition")
         for name in sorted(names - {""}):
             if self._watch.group_of(name) == group:
-                self._name(machine, name, steals)
+                self._name(group, machine, name, steals)
             elif row_of(machine, name) is not None:
                 self._violate(ONE_OWNER, f"group {group} has a row of {name} after entry {index}")
         self._kept(group, machine, index)
         for check in self._watch.on_entry:
-            check(machine, index)
+            check(machine, group, index)
 
     def _count(self, group: int, machine: LockMachine, index: int) -> None:
         """Check that the tenant's total quota holds across all groups at every moment."""
@@ -366,7 +366,7 @@ class Logs:
         log = self._logs.get(self._watch.group_of(name))
         return row_of(log.newest, name) if log is not None and log.newest is not None else None
 
-    def _name(self, machine: LockMachine, name: str, steals: set[Place]) -> None:
+    def _name(self, group: int, machine: LockMachine, name: str, steals: set[Place]) -> None:
         lock = row_of(machine, name)
         before = self._queues.get(name, [])
         queue = [] if lock is None or lock.queue is None else list(lock.queue)
@@ -392,10 +392,10 @@ class Logs:
             place = (hold.lease.client.number, hold.seq)
             if is_delegated:
                 self._world.count("state: delegated")
-            elif self._places.get(name) == place:
+            elif self._places.get(name) == (group, place):
                 self._world.count("state: settled")
                 continue
-            self._places[name] = place
+            self._places[name] = (group, place)
             if hold.mode != Mode.CACHE and place not in steals and hold.why != STOLEN:
                 # Whoever came first and still waits was not passed by.
                 first = before[: before.index(place)] if place in before else before

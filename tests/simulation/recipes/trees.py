@@ -16,8 +16,8 @@ class Trees(Recipe):
         super().__init__(watch, plan)
         self._asks: list[Ask] = []
         self._callers: set[bytes] = set()
-        self._arrived: dict[Place, int] = {}
-        """The entry after which each request was first seen."""
+        self._arrived: dict[tuple[int, Place], int] = {}
+        """The entry after which each request was first seen. Each group numbers its clients and entries itself."""
         watch.on_entry.append(self._check_order)
 
     async def hold(self, program: Program, step: Step) -> None:
@@ -43,13 +43,14 @@ class Trees(Recipe):
             text = f"{one.who} has {one.lock.name} while {other.who} has {other.lock.name}"
             self.watch.unless_excused(older.name, older.token, "tree locks exclude each other", text)
 
-    def _check_order(self, machine: LockMachine, index: int) -> None:
+    def _check_order(self, machine: LockMachine, group: int, index: int) -> None:
         """Check that no waiter is overtaken, which rules out starvation. Only the rows show the order of arrival."""
         rows = [row for name in TREE if (row := row_of(machine, name)) is not None]
         holds = [hold for row in rows for hold in row.holders if hold.metadata in self._callers]
         waiters = [each for row in rows for each in (row.queue or {}).values() if each.metadata in self._callers]
         arrived: dict[Hold | Waiter, int] = {
-            each: self._arrived.setdefault((each.lease.client.number, each.seq), index) for each in (*holds, *waiters)
+            each: self._arrived.setdefault((group, (each.lease.client.number, each.seq)), index)
+            for each in (*holds, *waiters)
         }
         for waiter in waiters:
             for hold in holds:
