@@ -25,6 +25,8 @@ class KeyLog:
         """The last time at which each name was held, awaited or closed."""
         self._lasting_until: dict[str, float] = {}
         """The last time at which a key without a TTL held each name."""
+        self.successors: set[tuple[str, int]] = set()
+        """The keys that took the place of a hold, so that their name was never free for its waiters."""
         self.revoked: set[tuple[str, int]] = set()
 
     def token_of(self, name: str, value: str) -> int:
@@ -48,6 +50,8 @@ class KeyLog:
         value = done.options.metadata
         if done.kind not in (Kind.CREATE, Kind.UPDATE) or done.status != Status.OK or not value:
             return
+        if done.kind == Kind.UPDATE or done.token:
+            self.successors.add((done.name, done.answered_token))
         if done.kind == Kind.CREATE and done.token:
             self._watch.world.count("state: key created after a recall")
         self._writes[done.name].append((value, done.answered_token))

@@ -389,14 +389,15 @@ class Logs:
                 self._violate("tokens rise", f"{name}: {hold.token} after {max(known)}")
             if self._watch.granted_once.get((name, who_of(hold)), hold.token) != hold.token:
                 self._violate("a request is granted once", f"{name} was granted again to {who_of(hold)}")
-            place = (hold.lease.client.number, hold.seq)
+            place = (hold.lease.client.number, hold.token if hold.key_type else hold.seq)
             if is_delegated:
                 self._world.count("state: delegated")
             elif self._places.get(name) == (group, place):
                 self._world.count("state: settled")
                 continue
             self._places[name] = (group, place)
-            if hold.mode != Mode.CACHE and place not in steals and hold.why != STOLEN:
+            has_no_turn = place in steals or hold.why == STOLEN or (name, hold.token) in self._watch.keys.successors
+            if hold.mode != Mode.CACHE and not has_no_turn:
                 # Whoever came first and still waits was not passed by.
                 first = before[: before.index(place)] if place in before else before
                 passed = [other for other in first if other in queue]
