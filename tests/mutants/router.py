@@ -33,7 +33,9 @@ from .mutant import Mutant, Promise, Selection, Simulation, patch, patches
 _BREAKER = Selection(("tests/router/dispatch/test_circuit_breaker.py",))
 _LIMIT = Selection(("tests/router/dispatch/test_concurrency_limit.py",))
 _QUEUE = Selection(("tests/router/dispatch/test_fair_queue.py",))
-_DISPATCH = Selection(("tests/router/dispatch/test_group_dispatch.py",))
+_DISPATCH = Selection(
+    tuple(f"tests/router/dispatch/test_{topic}.py" for topic in ("group_dispatch", "group_overload", "write_delays"))
+)
 _REQUEST_CHECKER = Selection(("tests/router/sdk/test_request_checker.py",))
 _PROCESSES = Selection(("tests/router/test_process.py",), children=True)
 

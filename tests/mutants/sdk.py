@@ -25,7 +25,7 @@ from holdfast.protocol.frames import Event, EventKind, HoldsView, Kind, Reason, 
 from .mutant import Mutant, Promise, Selection, Simulation, patch, patches
 
 _VALIDITY = Selection(("tests/sdk/core/test_validity.py",))
-_EXCHANGE = Selection(("tests/sdk/core/test_exchange.py",))
+_EXCHANGE = Selection(tuple(f"tests/sdk/core/test_{topic}.py" for topic in ("exchange", "waiting", "sessions")))
 _RACES = Selection(("tests/sdk/core/test_races.py",))
 _SCHEDULES = Selection(("tests/sdk/core/test_schedules.py",))
 _NEGATIVE_CACHE = Selection(("tests/sdk/test_negative_cache.py",))

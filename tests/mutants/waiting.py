@@ -15,7 +15,7 @@ from .mutant import Mutant, Promise, Selection, patch
 
 _WAITERS = Selection(("tests/simulation/test_waiters.py",))
 _RACES = Selection(("tests/sdk/core/test_races.py",))
-_EXCHANGE = Selection(("tests/sdk/core/test_exchange.py",))
+_EXCHANGE = Selection(tuple(f"tests/sdk/core/test_{topic}.py" for topic in ("exchange", "waiting", "sessions")))
 
 
 def _asks_another_leader_only(self: GroupClient, role: GroupRole) -> None:

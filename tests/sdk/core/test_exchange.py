@@ -1,4 +1,4 @@
-"""Tests for the traffic between a client core and the groups: batching, retries, timeouts and cancellation."""
+"""Tests for the traffic between a client core and the groups: batching, retries, timeouts and registration."""
 
 from __future__ import annotations
 
@@ -7,40 +7,29 @@ import pytest
 from holdfast.core.call import Call
 from holdfast.core.lock import State
 from holdfast.errors import (
-    AlreadyHeld,
     ClientClosed,
     InvalidArgument,
-    LockTimeout,
     OutcomeUnknown,
-    SessionLost,
     Unavailable,
 )
 from holdfast.protocol.errors import Code
-from holdfast.protocol.frames import Event, EventKind, Kind, Mode, Options, Reason, decode_batch, encode
+from holdfast.protocol.frames import Event, EventKind, Kind, Options, decode_batch, encode
 from holdfast.protocol.limits import (
     ANSWERS_PER_CLIENT_MAX,
     BATCH_BYTES_MAX,
-    CACHE_TTL_MS_MAX,
     CLIENT_IDLE_MS,
     METADATA_BYTES_MAX,
     NAME_BYTES_MAX,
     OPERATIONS_PER_BATCH_MAX,
     SLOTS,
 )
-from holdfast.protocol.messages import Msg, Refusal, SlotTable, decode_request
+from holdfast.protocol.messages import Msg, SlotTable, decode_request
 from holdfast.protocol.names import slot_of
+from tests.sdk.core.refusals import accept, refuse
 from tests.sdk.service import GROUPS, TABLE, name_in
 from tests.sdk.world import Peer, Promise, World, held
 
 A, B, C = name_in(1, "a"), name_in(1, "b"), name_in(1, "c")
-
-
-def refuse(world: World, code: Code, message: str = "no", retry_after_ms: int = 0) -> None:
-    world.refuse = lambda group, kinds: Refusal(code, message, retry_after_ms)
-
-
-def accept(world: World) -> None:
-    world.refuse = lambda group, kinds: None
 
 
 # Batches and the in-flight window.
@@ -290,281 +279,6 @@ def test_new_operation_does_not_inherit_deadline_of_old_batch(world: World, peer
     assert not second.done()
 
 
-# Cancellation.
-
-
-def test_acquire_cancelled_before_sending_is_not_sent(world: World, peer: Peer) -> None:
-    lock = peer.lock(A)
-    lock.acquire()
-    lock.give_up()
-    world.settle()
-    assert Kind.ACQUIRE not in world.kinds()
-    assert world.counts()["held"] == 0
-
-
-def test_acquire_cancelled_in_flight_holds_nothing(world: World, peer: Peer) -> None:
-    lock = peer.lock(A, ttl_ms=60_000)
-    lock.acquire()
-    world.flush()
-    lock.give_up()
-    world.settle()
-    assert world.counts()["held"] == 0
-    assert peer.core.group(1).writes.watermark == peer.core.group(1).writes.next_seq
-
-
-def test_cancel_request_that_overtakes_its_acquire_makes_the_acquire_void(world: World, peer: Peer) -> None:
-    lock = peer.lock(A, ttl_ms=60_000)
-    lock.acquire()
-    world.flush()
-    late = peer.up.popleft()
-    # The router reports that the outcome is unknown.
-    peer.down.append((Msg.REFUSED, late[1], late[2], encode(Refusal(Code.OUTCOME_UNKNOWN, "lost", 1000))))
-    world.deliver_down(peer)
-    lock.give_up()
-    world.flush()
-    peer.up.append(late)
-    world.settle()
-    assert world.kinds() == [Kind.CANCEL, Kind.ACQUIRE]
-    assert world.counts()["held"] == 0
-
-
-def test_acquire_is_not_acknowledged_while_it_is_being_cancelled(world: World, peer: Peer) -> None:
-    session = peer.session()
-    outer = held(peer.lock(A, session=session, reentrant=True))
-    inner = peer.lock(A, session=session, reentrant=True)
-    inner.acquire()
-    world.flush()
-    seq = peer.sent[0].seqs[0]
-    peer.lock(B).acquire()
-    world.flush()
-    inner.give_up()
-    world.flush()
-    # The window is full: the cancel leaves after the answer to its acquire.
-    while Kind.CANCEL not in [kind for section in peer.sent for kind in section.kinds]:
-        world.deliver_up(peer)
-        world.deliver_down(peer)
-        world.flush()
-    assert next(section for section in peer.sent if Kind.CANCEL in section.kinds).watermark <= seq
-    world.settle()
-    outer.release()
-    world.settle()
-    assert world.held(1, A, outer.hold.token) is False
-
-
-def test_cancelled_waiter_leaves_queue(world: World, peer: Peer, other: Peer) -> None:
-    held(other.lock(A))
-    lock = peer.lock(A, wait_ms=60_000)
-    lock.acquire()
-    world.settle()
-    for _ in range(3):
-        held(peer.lock(B)).release()
-        world.settle()
-    lock.give_up()
-    world.settle()
-    assert world.counts()["waiters"] == 0
-
-
-def test_cancelled_session_waiter_leaves_queue(world: World, peer: Peer, other: Peer) -> None:
-    held(other.lock(A))
-    session = peer.session()
-    lock = peer.lock(A, wait_ms=60_000, session=session)
-    lock.acquire()
-    world.settle()
-    for _ in range(3):
-        held(peer.lock(B)).release()
-        world.settle()
-    lock.give_up()
-    world.settle()
-    assert world.counts()["waiters"] == 0
-
-
-def test_waiter_cancelled_during_grant_releases_lock(world: World, peer: Peer, other: Peer) -> None:
-    first = held(other.lock(A))
-    lock = peer.lock(A, ttl_ms=60_000, wait_ms=60_000)
-    lock.acquire()
-    world.settle()
-    first.release()
-    world.flush()
-    world.deliver_up(other)
-    assert peer.down, "the grant is on its way"
-    lock.give_up()
-    world.settle()
-    assert world.counts()["held"] == 0
-
-
-def test_reused_lock_object_ignores_the_response_to_a_cancelled_acquire(world: World, peer: Peer, other: Peer) -> None:
-    lock = peer.lock(A, ttl_ms=60_000)
-    lock.acquire()
-    world.flush()
-    lock.give_up()
-    lock.acquire()
-    world.flush()
-    world.deliver_up(peer)
-    world.deliver_down(peer)
-    assert lock.state() == State.ASKED
-    world.settle()
-    assert lock.state() == State.HELD
-    assert world.held(1, A, lock.hold.token)
-
-
-# Tickets.
-
-
-def test_wait_times_out(world: World, peer: Peer, other: Peer) -> None:
-    held(other.lock(A, ttl_ms=60_000))
-    promise = peer.lock(A, wait_ms=1000).acquire()
-    world.pass_time(1020)
-    assert isinstance(promise.error, LockTimeout)
-    assert world.counts()["waiters"] == 0
-
-
-def test_wait_times_out_while_disconnected(world: World, peer: Peer, other: Peer) -> None:
-    held(other.lock(A, ttl_ms=60_000))
-    promise = peer.lock(A, wait_ms=1000).acquire()
-    world.settle()
-    peer.cut()
-    world.pass_time(1600)
-    assert isinstance(promise.error, LockTimeout)
-
-
-@pytest.mark.parametrize("ttl_ms", [1000, 60_000], ids=["its lease ends first", "its lease lives on"])
-def test_try_lock_that_waits_for_a_cache_entry_times_out_while_disconnected(
-    world: World, peer: Peer, other: Peer, ttl_ms: int
-) -> None:
-    """The acquire was queued. It must not be retried with a new timeout, whether or not its lease expires."""
-    held(other.lock(A, CACHE_TTL_MS_MAX, renew=False, mode=int(Mode.CACHE)))
-    promise = peer.lock(A, ttl_ms=ttl_ms).acquire()
-    world.flush()
-    world.deliver_up(peer)
-    world.deliver_down(peer)
-    peer.cut()
-    world.pass_time(peer.core.timeout_ms + 520)
-    assert isinstance(promise.error, Unavailable)
-
-
-def test_try_lock_acquires_a_free_lock_after_its_place_in_the_queue_expired(world, peer, other):
-    cached = held(other.lock(A, CACHE_TTL_MS_MAX, renew=False, mode=int(Mode.CACHE)))
-    lock = peer.lock(A, ttl_ms=300)
-    promise = lock.acquire()
-    world.flush()
-    world.deliver_up(peer)
-    world.deliver_down(peer)
-    peer.cut()
-    world.pass_time(CACHE_TTL_MS_MAX + 100)
-    assert cached.state() != State.HELD
-    peer.connect()
-    world.pass_time(200)
-    assert (promise.error, lock.state()) == (None, State.HELD)
-
-
-def test_redirected_try_lock_keeps_original_deadline(world: World, peer: Peer) -> None:
-    refuse(world, Code.MOVED)
-    promise = peer.lock(A).acquire()
-    world.pass_time(peer.core.timeout_ms / 2)
-    accept(world)
-    peer.cut()
-    world.pass_time(peer.core.timeout_ms / 2 + 20)
-    assert isinstance(promise.error, Unavailable)
-
-
-def test_waiter_that_times_out_releases_a_lock_whose_grant_event_was_lost(
-    world: World, peer: Peer, other: Peer
-) -> None:
-    session = peer.session()
-    first = held(other.lock(A))
-    lock = peer.lock(A, wait_ms=1000, session=session)
-    promise = lock.acquire()
-    world.settle()
-    world.lose_event = lambda event: event.kind == EventKind.GRANTED
-    world.pass_time(900)
-    first.release()
-    world.pass_time(1000)
-    assert isinstance(promise.error, LockTimeout)
-    assert held(other.lock(A))
-
-
-def test_resent_acquire_asks_for_its_status_if_the_first_attempt_was_queued(
-    world: World, peer: Peer, other: Peer
-) -> None:
-    """The response and the grant event were sent over a connection that is closed."""
-    first = held(other.lock(A))
-    lock = peer.lock(A, ttl_ms=600_000, wait_ms=600_000)
-    lock.acquire()
-    world.flush()
-    world.deliver_up(peer)
-    peer.cut()
-    first.release()
-    world.flush()
-    world.deliver_up(other)
-    world.lose_event = lambda event: True
-    peer.connect()
-    world.settle()
-    assert lock.state() == State.HELD
-
-
-@pytest.mark.parametrize("how", ["reconnect", "election", "the same leader"])
-def test_waiters_ask_for_their_status_when_events_may_have_been_lost(
-    world: World, peer: Peer, other: Peer, how: str
-) -> None:
-    first = held(other.lock(A))
-    lock = peer.lock(A, wait_ms=60_000)
-    lock.acquire()
-    world.settle()
-    world.lose_event = lambda event: True
-    first.release()
-    world.settle()
-    assert lock.state() == State.WAITING
-    if how == "election":
-        world.elect(1)
-        world.settle()
-        world.elect(1)
-    elif how == "the same leader":
-        same = encode([world.leaders[1].role])
-        for _ in range(2):
-            peer.core.message(Msg.ROLES, 0, 0, same)
-            world.settle()
-    else:
-        peer.cut()
-        peer.connect()
-    world.settle()
-    assert lock.state() == State.HELD
-
-
-def test_grant_is_applied_even_if_it_arrives_before_the_response_that_the_acquire_was_queued(
-    world: World, peer: Peer, other: Peer
-) -> None:
-    world.pass_time(20)  # Otherwise the recent leader announcement triggers a ticket query.
-    first = held(other.lock(A))
-    lock = peer.lock(A, wait_ms=60_000)
-    lock.acquire()
-    world.flush()
-    world.deliver_up(peer)
-    first.release()
-    world.flush()
-    world.deliver_up(other)
-    assert [kind for kind, _, _, _ in peer.down] == [Msg.ANSWERS, Msg.EVENTS]
-    peer.down.reverse()
-    world.settle()
-    assert lock.state() == State.HELD
-    assert world.kinds().count(Kind.RELEASE) == 1
-
-
-def test_waiter_requeues_after_disconnect_longer_than_lease(world: World, peer: Peer, other: Peer) -> None:
-    first = held(other.lock(A, ttl_ms=60_000))
-    lock = peer.lock(A, ttl_ms=1000, wait_ms=60_000)
-    lock.acquire()
-    world.settle()
-    peer.cut()
-    world.pass_time(2000)
-    peer.connect()
-    world.settle()
-    assert lock.state() == State.WAITING
-    first.release()
-    world.settle()
-    assert lock.state() == State.HELD
-    assert world.counts()["waiters"] == 0
-
-
 # Registration.
 
 
@@ -660,129 +374,6 @@ def test_operation_follows_its_hash_slot_to_another_shard_group(world: World) ->
 def test_older_slot_table_is_ignored(world: World, peer: Peer) -> None:
     peer.core.message(Msg.TABLE, 0, 0, encode(SlotTable(0, b"\x07\x00" * SLOTS)))
     assert held(peer.lock(A))
-
-
-# Sessions.
-
-
-def test_session_opens_a_lease_in_a_shard_group_with_its_first_acquire_there(world: World, peer: Peer) -> None:
-    session = peer.session()
-    for name in (A, B, C):
-        peer.lock(name, session=session).acquire()
-    world.settle()
-    assert world.kinds() == [Kind.OPEN, Kind.ACQUIRE, Kind.ACQUIRE, Kind.ACQUIRE]
-
-
-def test_empty_session_is_not_renewed(world: World, peer: Peer) -> None:
-    session = peer.session(ttl_ms=3000)
-    lock = held(peer.lock(A, session=session))
-    lock.release()
-    world.pass_time(2000)
-    assert world.counts()["sessions"] == 0
-    assert held(peer.lock(A, session=session))
-    assert session.losses == []
-
-
-def test_acquire_reopens_a_session_in_a_group_where_it_is_ending(world: World, peer: Peer) -> None:
-    session = peer.session(ttl_ms=3000)
-    held(peer.lock(A, session=session)).release()
-    world.settle()
-    while Kind.END not in [kind for section in peer.sent for kind in section.kinds]:
-        world.step(20)
-        world.flush()
-    lock = peer.lock(A, session=session)
-    lock.acquire()
-    world.settle()
-    assert lock.state() == State.HELD
-    world.pass_time(10_000)
-    assert lock.believed
-
-
-def test_session_reopens_in_a_group_that_refused_to_end_it_for_longer_than_the_ttl(world: World, peer: Peer) -> None:
-    """A group without a leader keeps the lease, and would refuse to open another one."""
-    session = peer.session(ttl_ms=3000)
-    held(peer.lock(A, session=session)).release()
-    world.settle()
-    group = peer.core.group_of(A).number
-    world.run = lambda group: None  # type: ignore[method-assign]  # no leader: no time passes in the group
-    refuse(world, Code.UNAVAILABLE, "no leader")
-    world.pass_time(6000)
-    del world.run
-    accept(world)
-    world.elect(group)
-    world.pass_time(2000)
-    lock = held(peer.lock(A, session=session))
-    assert lock.believed
-    assert session.losses == []
-
-
-def test_ending_session_releases_all_locks(world: World, peer: Peer) -> None:
-    session = peer.session()
-    locks = [held(peer.lock(name_in(1 + n % 2, f"lock{n}"), session=session)) for n in range(6)]
-    waiting = peer.lock(locks[0].hold.name, wait_ms=60_000)
-    waiting.acquire()
-    world.settle()
-    promise = Promise()
-    session.core.end(promise)
-    assert not any(lock.believed for lock in locks)
-    world.settle()
-    assert promise.done()
-    assert world.counts()["sessions"] == 0
-    assert waiting.state() == State.HELD
-    late = peer.lock(A, session=session)
-    late.acquire()
-    assert isinstance(late.promise.error, SessionLost)
-
-
-def test_acquire_in_flight_holds_nothing_after_session_ends(world: World, peer: Peer) -> None:
-    session = peer.session()
-    held(peer.lock(B, session=session))
-    lock = peer.lock(A, session=session)
-    promise = lock.acquire()
-    world.flush()
-    session.core.end(None)
-    world.flush()
-    peer.up.reverse()
-    world.settle()
-    assert isinstance(promise.error, SessionLost)
-    assert world.counts()["held"] == 0
-
-
-def test_session_cannot_acquire_a_lock_twice_unless_it_is_reentrant(world: World, peer: Peer) -> None:
-    session = peer.session()
-    held(peer.lock(A, session=session))
-    again = peer.lock(A, session=session).acquire()
-    world.settle()
-    assert isinstance(again.error, AlreadyHeld)
-
-
-def test_reentrant_holds_share_a_token_and_are_lost_together(world: World, peer: Peer, other: Peer) -> None:
-    session = peer.session()
-    outer = held(peer.lock(A, session=session, reentrant=True))
-    inner = held(peer.lock(A, session=session, reentrant=True))
-    assert outer.hold.token == inner.hold.token
-    inner.release()
-    world.settle()
-    assert outer.believed
-    assert world.held(1, A, outer.hold.token)
-    inner = held(peer.lock(A, session=session, reentrant=True))
-    other.lock(A, wait_ms=60_000, steal=True).acquire()
-    world.settle()
-    assert outer.losses == inner.losses == [Reason.STOLEN]
-
-
-def test_losing_one_session_lock_keeps_the_others(world: World, peer: Peer, other: Peer) -> None:
-    session = peer.session()
-    one, two = held(peer.lock(A, session=session)), held(peer.lock(B, session=session))
-    thief = other.lock(A, wait_ms=60_000, steal=True)
-    thief.acquire()
-    world.settle()
-    assert one.losses == [Reason.STOLEN]
-    one.release()
-    world.settle()
-    assert thief.state() == State.HELD
-    world.pass_time(30_000)
-    assert two.believed
 
 
 # Events, liveness and closing.
