@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-from math import inf
-
 from holdfast_router.resp import session
 from holdfast_router.resp.connection import RespConnection
+from holdfast_router.resp.pacing import Pacer
 from holdfast_router.resp.server import RespServer
 from holdfast_router.resp.session import Session
 
@@ -59,6 +58,6 @@ MUTANTS = (
     ),
     Mutant(
         "long scripts run as fast as they arrive", Promise.IN_TURN,
-        patch(session, "SHORT_STEPS_MAX", inf), _CONNECTION,
+        patch(Pacer, "spend", lambda self, steps: None), _CONNECTION,
     ),
 )  # fmt: skip

@@ -16,6 +16,7 @@ from holdfast.protocol.limits import STALLED_S, UNFINISHED_S
 from holdfast.protocol.stream import notice_silence
 from holdfast.servers.connections import AddressLimit
 
+from .pacing import FREE_STEPS, Budget
 from .protocol import ANONYMOUS_BYTES_MAX, COMMAND_BYTES_MAX, Parser, ProtocolError, encode
 from .replies import Error, Reply
 from .session import Session, Work, error_reply
@@ -27,11 +28,13 @@ UNREAD_BYTES_MAX: Final = 1 << 20
 """The size of the replies that the client has not read at which the connection starts no further commands."""
 TURN_COMMANDS_MAX: Final = 32
 TURN_BYTES_MAX: Final = 8 << 10
-"""The number and total size of commands after which a connection lets the event loop serve others."""
+"""The number and total size of commands after which a connection lets the event loop serve others. The busy
+connections of a tenant share this number."""
 LOGIN_S: Final = 10.0
 """The time within which a new connection must authenticate."""
 
 _ARRIVAL_PRECISION_S: Final = 0.05
+_BYTES_PER_STEP: Final = 16
 _FULL: Final = b"-ERR max number of clients reached\r\n"
 _UNKNOWN: Final = Error("UNKNOWN the router gave up on this command, which may or may not have taken effect")
 
@@ -62,12 +65,14 @@ class RespConnection(asyncio.Protocol):
         run: Callable[[Work], Awaitable[Reply]],
         address_limit: AddressLimit,
         others: set[RespConnection],
+        on_invalid: Callable[[str, str], None],
     ) -> None:
         """Create the protocol. Once connected, it adds itself to ``others``."""
         self.session = session
         self._run = run
         self._address_limit = address_limit
         self._others = others
+        self._on_invalid = on_invalid
         self._loop = asyncio.get_running_loop()
         self._transport: asyncio.Transport
         self._parser = Parser()
@@ -79,6 +84,8 @@ class RespConnection(asyncio.Protocol):
         self._latest: dict[bytes | None, asyncio.Task[Reply]] = {}
         """The task of the last pending command on each key, and under None that of a command without one key."""
         self._timers: dict[str, asyncio.TimerHandle] = {}
+        self._turn: asyncio.Task[None] | None = None
+        """The wait for this connection's next turn, while its tenant's budget is used up."""
         self._refusal: Error | None = None
         """The reply to all further commands, once the router has decided to close the connection."""
         self._is_open = self._is_scheduled = self._is_input_over = self._is_paused = False
@@ -138,9 +145,11 @@ class RespConnection(asyncio.Protocol):
     def _schedule(self) -> None:
         if not self._is_scheduled:
             self._is_scheduled = True
-            self._loop.call_soon(self._resume)
+            self.session.pacer.budget.busy_connections += 1
+            self._loop.call_soon(self._resume, self.session.pacer.budget)
 
-    def _resume(self) -> None:
+    def _resume(self, budget: Budget) -> None:
+        budget.busy_connections -= 1
         self._is_scheduled = False
         self._advance()
 
@@ -179,13 +188,15 @@ class RespConnection(asyncio.Protocol):
     def _start_commands(self) -> bool:
         """Start commands from the buffer, and return True if it has no complete command left."""
         session, count, total = self.session, 0, 0
-        while count < TURN_COMMANDS_MAX and total < TURN_BYTES_MAX:
+        count_max = TURN_COMMANDS_MAX / (1 + session.pacer.budget.busy_connections)
+        while count < count_max and total < TURN_BYTES_MAX:
             is_full = len(self._pending) >= PIPELINED_MAX or self._pending_bytes >= PIPELINED_BYTES_MAX
-            if is_full or None in self._latest or "write" in self._timers or session.has_quit:
+            if is_full or None in self._latest or "write" in self._timers or session.has_quit or not self._has_turn():
                 return False
-            size = 0
+            bytes_max = ANONYMOUS_BYTES_MAX if session.caller is None else COMMAND_BYTES_MAX
+            size, arguments = bytes_max, []  # A command that the parser rejects counts as the largest one.
             try:
-                command = self._parser.take(ANONYMOUS_BYTES_MAX if session.caller is None else COMMAND_BYTES_MAX)
+                command = self._parser.take(bytes_max)
                 if command is None:
                     self._arrivals.clear()
                     if self._parser.is_in_command:
@@ -196,16 +207,30 @@ class RespConnection(asyncio.Protocol):
                     self._add(self._refusal or session.begin(arguments), size)
             except ProtocolError as error:
                 session.has_quit = True
+                self._on_invalid(session.address, str(error))
                 self._add(Error(f"ERR Protocol error: {error}"), size)
             except (Error, HoldfastError) as error:
                 session.spoil_transaction()
                 self._add(error_reply(error), size)
+            if (steps := size // _BYTES_PER_STEP + len(arguments)) > FREE_STEPS:
+                session.pacer.spend(steps - FREE_STEPS)
             count, total = count + 1, total + size
             self._clear_timer("command")
             if session.caller is not None:
                 self._clear_timer("login")
         self._schedule()
         return False
+
+    def _has_turn(self) -> bool:
+        """Return whether the next command may be parsed. If not, continue when the tenant's budget allows it."""
+        if self._turn is None:
+            if not self._parser.buffer or self._refusal or not self.session.pacer.is_behind:
+                return True
+            self._turn = self._loop.create_task(self.session.pacer.turn())
+            self._turn.add_done_callback(self._advance)
+        if self._turn.done():
+            self._turn = None
+        return self._turn is None
 
     def _add(self, begun: Reply | Work, size: int) -> None:
         pending = _Pending(size, self.session.protocol)
@@ -244,7 +269,9 @@ class RespConnection(asyncio.Protocol):
                     del self._latest[pending.work.key]
                 if pending.work.blocks:  # The client has asked for this wait, so later commands start afresh.
                     self._arrivals = deque([(self._received, self._loop.time())])
-            pieces.append(encode(pending.reply, pending.protocol))
+            pieces.append(piece := encode(pending.reply, pending.protocol))
+            if len(piece) > TURN_BYTES_MAX:  # Short scripts could otherwise fill the memory with unread replies.
+                self.session.pacer.spend(min(len(piece), COMMAND_BYTES_MAX) // _BYTES_PER_STEP)
         if pieces and self._is_open and not self._transport.is_closing():
             self._transport.write(b"".join(pieces))
         return bool(pieces)
@@ -265,6 +292,8 @@ class RespConnection(asyncio.Protocol):
     def stop(self, refusal: Error) -> None:
         """Reject all commands that have not started, and close the connection after the last reply."""
         self._refusal = refusal
+        if self._turn is not None:
+            self._turn.cancel()
         self._advance()
 
     def cancel(self) -> None:

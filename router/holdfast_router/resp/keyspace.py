@@ -15,6 +15,7 @@ from ..operations import Caller
 from ..operations.keys import KeyOperations, error_text
 from .arguments import SYNTAX, integer, strtod
 from .names import key_of, lock_name, prefix_of, signalled_key
+from .pacing import Pacer
 from .patterns import matches
 from .replies import NIL_ARRAY, OK, Error, Refused, Reply
 
@@ -22,18 +23,20 @@ KEYS_AT_ONCE: Final = 64
 """The number of a command's keys that are processed concurrently."""
 MATCHED_AT_ONCE: Final = 64
 """The number of names after which matching lets the event loop serve others."""
+_COMPARISONS_PER_STEP: Final = 4096
 _WILDCARD: Final = re.compile(rb"[*?[\\]")
 
 
 class Keyspace:
     """One database of a tenant. Each method takes the caller and the arguments of its command."""
 
-    def __init__(self, operations: KeyOperations, database: int) -> None:
+    def __init__(self, operations: KeyOperations, database: int, pacer: Pacer) -> None:
         self._operations = operations
         self._database = database
+        self._pacer = pacer
 
     async def keys(self, caller: Caller, pattern: bytes) -> Reply:
-        return await self._matching(pattern, await self._operations.names(caller, self._prefix(pattern)))
+        return await self._matching(caller, pattern, await self._operations.names(caller, self._prefix(pattern)))
 
     async def scan(self, caller: Caller, cursor: bytes, *options: bytes) -> Reply:
         if not cursor.isdigit() or len(cursor) > 20:
@@ -47,19 +50,20 @@ class Keyspace:
             elif value is None or option != b"count" or (count := integer(value)) < 1:
                 raise Error(SYNTAX)
         following, names = await self._operations.scan(caller, self._prefix(pattern), int(cursor), count)
-        return [b"%d" % following, await self._matching(pattern, names)]
+        return [b"%d" % following, await self._matching(caller, pattern, names)]
 
     def _prefix(self, pattern: bytes) -> str:
         """Return the start that all matching lock names share, so that API keys with a prefix can list too."""
         return prefix_of(self._database) + _WILDCARD.split(pattern, 1)[0].decode(errors="ignore")
 
-    async def _matching(self, pattern: bytes, names: list[str]) -> Reply:
+    async def _matching(self, caller: Caller, pattern: bytes, names: list[str]) -> Reply:
         found: list[Reply] = []
-        for at, name in enumerate(names, 1):
-            if (key := key_of(self._database, name)) is not None and matches(pattern, key):
-                found.append(key)
-            if at % MATCHED_AT_ONCE == 0:
-                await asyncio.sleep(0)
+        for at in range(0, len(names), MATCHED_AT_ONCE):
+            keys = list(filter(None, (key_of(self._database, name) for name in names[at : at + MATCHED_AT_ONCE])))
+            await self._pacer.wait(caller)
+            self._pacer.spend(len(pattern) * (1 + sum(map(len, keys)) // _COMPARISONS_PER_STEP))
+            found += [key for key in keys if matches(pattern, key)]
+            await asyncio.sleep(0)
         return found
 
     async def flushdb(self, caller: Caller, *options: bytes) -> Reply:

@@ -1,37 +1,79 @@
-"""Spaces out long scripts, so that one tenant cannot keep a router's event loop from the others."""
+"""Limits the share of a router's event loop that one tenant takes with work that the rate limit does not bound.
+
+Commands are parsed before their admission, and a script runs before it because its first runs decide its priority.
+This work is counted in steps. A step of a script, a token and an argument each take a few microseconds.
+"""
 
 from __future__ import annotations
 
 import asyncio
+from contextlib import nullcontext
+from dataclasses import dataclass, field
 from typing import Final
-from weakref import WeakValueDictionary
 
 from holdfast.protocol.errors import Overloaded
 
 from ..operations import Caller
 from ..operations.keys import THROTTLED_MS_MAX
 
-SHORT_STEPS_MAX: Final = 500
-"""The number of steps, in all runs of a command, above which the connection's next scripts are paced."""
-PACED_PER_S: Final = 100
+STEPS_PER_S: Final = 50_000
+BURST_STEPS: Final = 5_000
+FREE_STEPS: Final = 64
+"""The number of steps that parsing a command, or running a script, may take without being counted."""
+HEAVY_STEPS: Final = 1_000
+"""The number of steps after which a connection lets the tenant's other connections, such as holders, go first."""
+_CHECK_S: Final = 0.001
+
+
+@dataclass(slots=True)
+class Budget:
+    """The state that the connections of one tenant share."""
+
+    repaid_at: float = 0.0
+    """The time when the budget is full again."""
+    queue: asyncio.Lock = field(default_factory=asyncio.Lock)
+    heavy_queue: asyncio.Lock = field(default_factory=asyncio.Lock)
+    """Heavy connections enter ``queue`` one at a time."""
+    busy_connections: int = 0
+    """The number of connections that have more commands to start in the next turn of the event loop."""
 
 
 class Pacer:
-    """Lets each tenant start at most ``PACED_PER_S`` paced scripts per second.
-
-    The rate limit cannot do this, because a script's first run decides its priority and so comes before its admission.
-    """
+    """One connection's use of its tenant's budget. Once that is used up, the connections take turns as it refills."""
 
     def __init__(self) -> None:
-        self._queues: WeakValueDictionary[int, asyncio.Lock] = WeakValueDictionary()
+        self.budget = Budget()
+        """The tenant's budget, or the connection's own until it has authenticated."""
+        self._clock = asyncio.get_running_loop().time
+        self._spent = 0
+        self._own_queue = asyncio.Lock()
+
+    def spend(self, steps: int) -> None:
+        """Count work that has been done. A negative number is a refund."""
+        self._spent += steps
+        self.budget.repaid_at = max(self.budget.repaid_at, self._clock()) + steps / STEPS_PER_S
+
+    @property
+    def is_behind(self) -> bool:
+        """Whether further work must wait for its turn. It overtakes waiting work only if the budget is full again."""
+        budget = self.budget
+        return budget.repaid_at - self._clock() > (0 if budget.queue.locked() else BURST_STEPS / STEPS_PER_S)
+
+    async def turn(self) -> None:
+        """Wait behind earlier connections until the budget allows more work."""
+        budget = self.budget
+        async with self._own_queue, budget.heavy_queue if self._spent > HEAVY_STEPS else nullcontext(), budget.queue:
+            while True:
+                await asyncio.sleep(_CHECK_S)  # This also lets the previous connection spend first.
+                if budget.repaid_at - self._clock() <= BURST_STEPS / STEPS_PER_S:
+                    return
 
     async def wait(self, caller: Caller) -> None:
-        """Wait for the tenant's next turn. Raise ``Overloaded`` if it does not come in time."""
-        # Timers that were set in advance would all fire together once the event loop is late.
-        queue = self._queues.setdefault(caller.tenant, asyncio.Lock())
-        try:
-            async with asyncio.timeout((THROTTLED_MS_MAX - caller.elapsed_ms()) / 1000), queue:
-                await asyncio.sleep(1 / PACED_PER_S)
-        except TimeoutError:
-            text = f"a tenant may run {PACED_PER_S} scripts of more than {SHORT_STEPS_MAX} steps per second"
-            raise Overloaded(text) from None
+        """Wait for a turn if necessary. Raise ``Overloaded`` if it does not come in time."""
+        if self.is_behind:
+            try:
+                async with asyncio.timeout((THROTTLED_MS_MAX - caller.elapsed_ms()) / 1000):
+                    await self.turn()
+            except TimeoutError:
+                text = f"a tenant's long scripts and large commands may take {STEPS_PER_S} steps per second"
+                raise Overloaded(text) from None

@@ -13,6 +13,7 @@ COMMAND_BYTES_MAX: Final = 64 << 10
 
 _SHORT_BYTES_MAX: Final = 1024
 _SHORT_COUNTS: Final = {b"*%d\r\n" % count: count for count in range(1, 10)}
+_EMPTY_ARGUMENT_BYTES: Final = len(b"$0\r\n\r\n")
 _LENGTH: Final = re.compile(rb"(0|-?[1-9][0-9]{0,17})\r")
 _WORD: Final = re.compile(rb"""([^\s"']*+)(?:"((?:\\.|[^"\\])*+)"|'((?:\\'|[^'])*+)')?(?:\s++|\Z)""", re.DOTALL)
 _ESCAPE: Final = re.compile(rb"\\(?:x([0-9a-fA-F]{2})|(.))", re.DOTALL)
@@ -67,6 +68,8 @@ class Parser:
             if not line.startswith(b"*"):
                 return _words(line), self._size
             self._missing = max(_length(line, "multibulk"), 0)
+            if self._missing > bytes_max // _EMPTY_ARGUMENT_BYTES:  # Skipping so many would take too long.
+                raise ProtocolError(f"a command must be at most {bytes_max} bytes, got {self._missing} arguments")
         while self._missing:
             if not self._take_argument(bytes_max):
                 return None

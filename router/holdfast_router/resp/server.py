@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from collections import defaultdict
 from typing import Final
 
 from holdfast.protocol.addresses import join_address
@@ -18,7 +19,7 @@ from ..operations import Caller, Operations
 from ..operations.request_limits import CallLimit
 from ..traces.tracer import Tracer, log_answer
 from .connection import RespConnection
-from .pacing import Pacer
+from .pacing import Budget
 from .replies import Error, Reply
 from .scripts import ScriptCache
 from .session import Session, Work, error_reply
@@ -42,7 +43,7 @@ class RespServer:
         self._operations = operations
         self._tracer = tracer
         self._scripts = ScriptCache()
-        self._pacer = Pacer()
+        self._budgets: defaultdict[int, Budget] = defaultdict(Budget)
         self._address_limit = AddressLimit(CONNECTIONS_MAX, CONNECTIONS_PER_ADDRESS_MAX)
         self._call_limit = CallLimit(COMMANDS_MAX, operations.count_overloaded)
         self.connections: set[RespConnection] = set()
@@ -58,8 +59,8 @@ class RespServer:
         self.address = join_address(*await self._acceptor.listen(host, port))
 
     def protocol(self) -> RespConnection:
-        session = Session(self._operations, self._scripts, self._pacer)
-        return RespConnection(session, self._run, self._address_limit, self.connections)
+        session = Session(self._operations, self._scripts, self._budgets)
+        return RespConnection(session, self._run, self._address_limit, self.connections, self._log_refused)
 
     def _log_refused(self, address: str, why: str) -> None:
         if self._log_throttle.due(address):

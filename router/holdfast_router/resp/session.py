@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
 from random import getrandbits
@@ -13,6 +13,7 @@ from holdfast.protocol.errors import HoldfastError
 from holdfast.protocol.redact import without_secrets
 
 from ..operations import Caller, Operations
+from ..operations.key_procedure import PRIORITY_STEPS_MAX
 from ..operations.key_state import Key, KeyState
 from ..operations.keys import error_text
 from .arguments import SYNTAX, integer, wrong_arity
@@ -20,7 +21,7 @@ from .commands import Context, check
 from .keyspace import Keyspace, run_each
 from .lua import RUN_STEPS_MAX
 from .names import database_number, lock_name, prefix_of
-from .pacing import SHORT_STEPS_MAX, Pacer
+from .pacing import FREE_STEPS, Budget, Pacer
 from .protocol import COMMAND_BYTES_MAX, ProtocolError, Verbatim
 from .replies import NIL_ARRAY, OK, Error, Refused, Reply, Status
 from .scripts import ScriptCache
@@ -88,12 +89,11 @@ def error_reply(error: Error | HoldfastError) -> Error:
 class Session:
     """Interprets the commands of one connection in their order."""
 
-    def __init__(self, operations: Operations, scripts: ScriptCache, pacer: Pacer) -> None:
+    def __init__(self, operations: Operations, scripts: ScriptCache, budgets: Mapping[int, Budget]) -> None:
         self._operations = operations
         self._scripts = scripts
-        self._pacer = pacer
-        self._is_paced = False
-        """Whether the last script was long. Holders on other connections of the tenant do not wait for such scripts."""
+        self._budgets = budgets
+        self.pacer = Pacer()
         self.address = ""
         self.caller: Caller | None = None
         """The authenticated client, or None."""
@@ -136,7 +136,7 @@ class Session:
     def _control(self, name: bytes, arguments: list[bytes]) -> Reply | Work:
         """Handle a command that is not a function of a key."""
         if name in _KEYSPACE:
-            method = getattr(Keyspace(self._operations.keys, self._database), name.decode())
+            method = getattr(Keyspace(self._operations.keys, self._database, self.pacer), name.decode())
             return self._work(name, lambda caller: method(caller, *arguments))
         match name, arguments:
             case b"hello", _:
@@ -173,6 +173,8 @@ class Session:
         name = argv[0].lower()
         if name in _SCRIPTING:
             call = self._scripts.prepare(self.caller.tenant, argv)
+            if call.parsed:
+                self.pacer.spend(call.parsed)
             return _Step(call.run, call.keys, call.argv, call.parsed, is_script=True)
         if name in _CONSTANT:
             return _Step(lambda _: _constant(name, argv[1:]))
@@ -191,26 +193,31 @@ class Session:
         return lambda caller: self._operations.keys.run(caller, program, step.guesses, is_read=step.is_read)
 
     async def _run_scripts(self, program: Callable[[Key], T], steps: list[_Step], caller: Caller) -> T:
-        """Run the program of a script or a transaction, and note whether it is long."""
-        total = 0
+        """Run the program of a script or a transaction within the tenant's budget."""
+        pacer, total = self.pacer, -FREE_STEPS
 
         def counted(key: Key) -> T:
             nonlocal total
             try:
                 return program(key)
             finally:
-                total += key.steps
-                self._is_paced = total > SHORT_STEPS_MAX
+                taken = key.steps + len(steps)
+                total += taken
+                if total > 0:
+                    pacer.spend(min(taken, total))
 
-        if self._is_paced:
-            await self._pacer.wait(caller)
+        await pacer.wait(caller)
         guesses, parsed = [guess for step in steps for guess in step.guesses], sum(step.parsed for step in steps)
-        return await self._operations.keys.run(caller, counted, guesses, parsed=parsed)
+        reply = await self._operations.keys.run(caller, counted, guesses, parsed=parsed)
+        if total > 0:
+            pacer.spend(-min(total, PRIORITY_STEPS_MAX))  # The rate limit bounds short scripts that it has admitted.
+        return reply
 
     # Authentication.
 
     def _authenticate(self, password: bytes) -> None:
         self.caller = self._operations.caller(password.decode("latin-1"), self.address)
+        self.pacer.budget = self._budgets[self.caller.tenant]
 
     def _hello(self, arguments: list[bytes]) -> Reply:
         try:
@@ -280,7 +287,10 @@ class Session:
         return Status(b"QUEUED")
 
     async def _execute(self, queued: list[list[bytes]], watched: tuple[str, KeyState] | None, caller: Caller) -> Reply:
-        steps = [self._step(argv) for argv in queued]
+        steps = []
+        for argv in queued:
+            await self.pacer.wait(caller)
+            steps.append(self._step(argv))
 
         def program(key: Key) -> tuple[Reply, int]:
             context = Context(key, self._database, self.protocol)

@@ -127,10 +127,11 @@ async def test_connection_commands(dial, node):
 
 
 @pytest.mark.parametrize("method", ["POST", "PUT"])
-async def test_http_request_runs_nothing(dial, node, key, method):
+async def test_http_request_runs_nothing(dial, node, key, method, caplog):
     browser = await dial(None)
     browser.send(f"{method} / HTTP/1.1", "Host: localhost", "", f"AUTH {node.key}", f"SET {key} v", "QUIT")
     assert (await browser.until_closed()).endswith(b"this port speaks the Redis protocol, not HTTP\r\n")
+    assert "refused a caller" in caplog.messages
     assert await (await dial()).call(f"EXISTS {key}") == ":0"
 
 
@@ -170,7 +171,8 @@ async def test_commands_overtake_each_other_only_on_different_keys(dial, gate, k
 
 
 @pytest.mark.parametrize(("padding", "running"), [(1, PIPELINED_MAX), (PIPELINED_BYTES_MAX // 8, 8)])
-async def test_pipeline_is_limited_in_commands_and_bytes(dial, gate, padding, running):
+async def test_pipeline_is_limited_in_commands_and_bytes(dial, gate, monkeypatch, padding, running):
+    monkeypatch.setattr(pacing, "STEPS_PER_S", 1e12)
     client = await dial()
     client.send(*(packed("HOLDFAST.TOKEN", f"absent-{at}", bytes(padding)) for at in range(running + 20)))
     await gate.holds(running)
@@ -316,6 +318,7 @@ async def test_connection_without_key_or_with_incomplete_command_is_closed(dial,
 @pytest.mark.long
 async def test_client_that_stops_reading_is_not_read_from_and_then_disconnected(dial, router, monkeypatch):
     monkeypatch.setattr(connection, "STALLED_S", 0.5)
+    monkeypatch.setattr(pacing, "STEPS_PER_S", 1e12)
     client, sent = await dial(), 0
     client.writer.get_extra_info("socket").setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4096)
     client.writer.transport.pause_reading()
@@ -352,13 +355,75 @@ async def test_tenant_at_its_limit_of_commands_can_release_and_leaves_room(node,
         assert (await holder.reply(), await other.reply()) == (":0", "$-1")
 
 
-async def test_long_scripts_are_paced_without_delaying_other_connections(dial, monkeypatch, key):
-    monkeypatch.setattr(pacing, "PACED_PER_S", 0.001)
+LONG_SCRIPT = "EVAL 'for i = 1, 300 do local x = i end return 1' 0"
+
+
+@pytest.fixture
+def small_budget(monkeypatch):
+    """Give each tenant 500 steps, which are never refilled."""
+    monkeypatch.setattr(pacing, "STEPS_PER_S", 0.001)
+    monkeypatch.setattr(pacing, "BURST_STEPS", 500)
     monkeypatch.setattr(pacing, "THROTTLED_MS_MAX", 10)
-    client, holder = await dial(), await dial()
-    long, short = "EVAL 'for i = 1, 300 do local x = i end return 1' 0", "EVAL 'return 1' 0"
-    assert codes(await client.pipeline(long, long, f"DEL {key}")) == [":1", "-TRYAGAIN", ":0"]
-    assert await holder.pipeline(short, short, short) == [":1"] * 3
+
+
+@pytest.mark.parametrize(
+    "costly",
+    [
+        LONG_SCRIPT,
+        f"EVAL '{'x = 1 ' * 300} (' 0",
+        "ECHO" + " a" * 1000,
+        packed("ECHO", bytes(COMMAND_BYTES_MAX)),
+        f"EVAL 'local a = ARGV[1] return {{a, a, a, a, a, a, a, a, a, a}}' 0 {'a' * 900}",
+        f"KEYS paced{'*' * 900}",
+    ],
+    ids=["run", "parsing", "arguments", "skipped", "reply", "pattern"],
+)
+async def test_costly_command_delays_all_connections_of_only_its_tenant(dial, router, small_budget, costly):
+    client, second, other = await dial(), await dial(), await dial(OTHER)
+    await client.call("SET paced v")
+    await client.call(costly)
+    second.send("PING")
+    await until(lambda: any(each._turn for each in router.resp.connections))
+    assert await other.call("EVAL 'return 1' 0") == ":1"
+    await router.resp.finish()
+    assert (await second.until_closed()).startswith(b"-TRYAGAIN this router is stopping")
+
+
+async def test_short_scripts_that_were_admitted_cost_no_budget(dial, small_budget):
+    client = await dial()
+    for _ in range(10):
+        assert await client.call("EVAL 'for i = 1, 40 do local x = i end return 1' 0") == ":1"
+
+
+async def test_scripts_that_have_been_parsed_wait_for_the_budget(dial, small_budget, key):
+    scripts = [f"{LONG_SCRIPT[:-1]} 1 {key}{at}" for at in range(2)]
+    assert codes(await (await dial()).pipeline(*scripts)) == [":1", "-TRYAGAIN"]
+
+
+async def test_transaction_waits_for_the_budget_while_its_scripts_are_parsed(dial, small_budget):
+    scripts = [f"SCRIPT LOAD '{f'x = {at} ' * 100}'" for at in range(3)]
+    assert (await (await dial()).pipeline("MULTI", *scripts, "EXEC"))[-1].startswith("-TRYAGAIN")
+
+
+async def test_light_connection_waits_for_only_one_heavy_one():
+    pacers, order = [pacing.Pacer() for _ in range(4)], []
+
+    async def take_turn(at):
+        await pacers[at].turn()
+        order.append(at)
+
+    for heavy in pacers[:3]:
+        heavy.spend(pacing.HEAVY_STEPS + 1)
+        heavy.budget = pacers[3].budget
+    await asyncio.gather(*map(take_turn, range(4)))
+    assert order == [0, 3, 1, 2]
+
+
+async def test_paced_commands_are_all_answered(dial, monkeypatch):
+    monkeypatch.setattr(pacing, "BURST_STEPS", 0)
+    clients = [await dial() for _ in range(3)]
+    for replies in await asyncio.gather(*(each.pipeline(*["ECHO" + " a" * 200, "PING"] * 3) for each in clients)):
+        assert codes(replies) == ["-ERR", "+PONG"] * 3
 
 
 async def test_command_that_has_waited_too_long_is_not_started(dial, gate, monkeypatch, key):

@@ -43,6 +43,7 @@ def test_command_is_returned_with_its_last_byte(data, command):
         (b"*01\r\n", "invalid multibulk length"),
         (b"*1\n", "invalid multibulk length"),
         (b"*" + b"9" * 30 + b"\r\n", "invalid multibulk length"),
+        (b"*17\r\n", "at most 100 bytes, got 17 arguments"),
         (b"*1\r\n:1\r\n", r"expected '\$', got ':'"),
         (b"*1\r\n$-1\r\n", "invalid bulk length"),
         (b"*1\r\n$1\r\nab\r\n", "longer than its bulk length"),
