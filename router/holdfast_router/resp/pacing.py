@@ -22,6 +22,8 @@ FREE_STEPS: Final = 64
 """The number of steps that parsing a command, or running a script, may take without being counted."""
 HEAVY_STEPS: Final = 1_000
 """The number of steps after which a connection lets the tenant's other connections, such as holders, go first."""
+RESERVE_STEPS: Final = 15_000
+"""The number of steps beyond the burst that connections may take before they are heavy."""
 _CHECK_S: Final = 0.001
 
 
@@ -55,9 +57,11 @@ class Pacer:
 
     @property
     def is_behind(self) -> bool:
-        """Whether further work must wait for its turn. It overtakes waiting work only if the budget is full again."""
-        budget = self.budget
-        return budget.repaid_at - self._clock() > (0 if budget.queue.locked() else BURST_STEPS / STEPS_PER_S)
+        """Whether further work must wait for its turn. A heavy connection overtakes only if the budget is full."""
+        used = (self.budget.repaid_at - self._clock()) * STEPS_PER_S
+        if self._spent <= HEAVY_STEPS:
+            return used > BURST_STEPS + RESERVE_STEPS
+        return used > (0 if self.budget.queue.locked() else BURST_STEPS)
 
     async def turn(self) -> None:
         """Wait behind earlier connections until the budget allows more work."""

@@ -355,7 +355,7 @@ async def test_tenant_at_its_limit_of_commands_can_release_and_leaves_room(node,
         assert (await holder.reply(), await other.reply()) == (":0", "$-1")
 
 
-LONG_SCRIPT = "EVAL 'for i = 1, 300 do local x = i end return 1' 0"
+LONG_SCRIPT = "EVAL 'for i = 1, 450 do local x = i end return 1' 0"
 
 
 @pytest.fixture
@@ -363,6 +363,7 @@ def small_budget(monkeypatch):
     """Give each tenant 500 steps, which are never refilled."""
     monkeypatch.setattr(pacing, "STEPS_PER_S", 0.001)
     monkeypatch.setattr(pacing, "BURST_STEPS", 500)
+    monkeypatch.setattr(pacing, "RESERVE_STEPS", 0)
     monkeypatch.setattr(pacing, "THROTTLED_MS_MAX", 10)
 
 
@@ -387,6 +388,13 @@ async def test_costly_command_delays_all_connections_of_only_its_tenant(dial, ro
     assert await other.call("EVAL 'return 1' 0") == ":1"
     await router.resp.finish()
     assert (await second.until_closed()).startswith(b"-TRYAGAIN this router is stopping")
+
+
+async def test_holder_does_not_wait_for_a_heavy_connection(dial, small_budget, monkeypatch):
+    monkeypatch.setattr(pacing, "RESERVE_STEPS", 15_000)
+    heavy, holder = await dial(), await dial()
+    assert codes(await heavy.pipeline(*(f"{LONG_SCRIPT[:-1]} 1 {name}" for name in "ab"))) == [":1", "-TRYAGAIN"]
+    assert await holder.call("EVAL 'return 1' 0") == ":1"
 
 
 async def test_short_scripts_that_were_admitted_cost_no_budget(dial, small_budget):
@@ -421,6 +429,7 @@ async def test_light_connection_waits_for_only_one_heavy_one():
 
 async def test_paced_commands_are_all_answered(dial, monkeypatch):
     monkeypatch.setattr(pacing, "BURST_STEPS", 0)
+    monkeypatch.setattr(pacing, "RESERVE_STEPS", 0)
     clients = [await dial() for _ in range(3)]
     for replies in await asyncio.gather(*(each.pipeline(*["ECHO" + " a" * 200, "PING"] * 3) for each in clients)):
         assert codes(replies) == ["-ERR", "+PONG"] * 3
