@@ -5,7 +5,7 @@ import { absolute, bar, elapsed, facts, field, h, hint, options, own, table } fr
 import { partial } from "./outcomes.js";
 import { sortable } from "./sorting.js";
 
-const FRONTS = { sdk: "SDK", http: "HTTP", grpc: "gRPC" };
+const FRONTS = { sdk: "SDK", http: "HTTP", grpc: "gRPC", resp: "Redis" };
 const SERVICES = { sdk: "SDK", agent: "agent", router: "router", node: "node" };
 const ONLY = [["", "all requests"], ["waited", "waited for a lock"], ["failed", "failed"]];
 const NEWEST = { by: "at_ms", descending: true };
