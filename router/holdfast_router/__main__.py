@@ -67,16 +67,11 @@ async def _run(options: argparse.Namespace, tls: _Tls) -> None:
             await router.listen_http(*split_address(where, port_min=0), tls.clients, cors_origins=options.cors_origin)
             if tls.clients is None and router.http is not None:
                 require_plaintext(router.http.address, allowed=options.plaintext)
-        if options.grpc:
-            where = options.grpc
-            if tls.clients is None:
-                require_plaintext(where, allowed=options.plaintext)
-            await router.listen_grpc(*split_address(where, port_min=0), tls.clients)
-        if options.resp:
-            where = options.resp
-            if tls.clients is None:
-                require_plaintext(where, allowed=options.plaintext)
-            await router.listen_resp(*split_address(where, port_min=0), tls.clients)
+        for where, listen in ((options.grpc, router.listen_grpc), (options.resp, router.listen_resp)):
+            if where:
+                if tls.clients is None:
+                    require_plaintext(where, allowed=options.plaintext)
+                await listen(*split_address(where, port_min=0), tls.clients)
     except (TlsUnusable, SettingError, AddressUnavailable):
         await router.close()
         raise

@@ -177,7 +177,7 @@ class AgentStream:
         now_ms = boottime_ms()
         while self.is_open and self._pending and self._read() and boottime_ms() < now_ms + CHECK_MS:
             pass  # If the loop was blocked, the responses may have arrived long ago.
-        for number in [number for number, request in self._pending.items() if request[1] <= now_ms]:
+        for number in [number for number, (_, until_ms, _, _) in self._pending.items() if until_ms <= now_ms]:
             if number in self._pending:
                 self._pending.pop(number)[0].resume(TimeoutError(errno.ETIMEDOUT, "timed out waiting for a response"))
         if not self.is_open or not self._pending:
@@ -189,7 +189,8 @@ class AgentStream:
                 self._pinged_ms = now_ms
                 if not self._unsent:  # Otherwise a response to the unsent requests does as well.
                     self._send(pack(Msg.PING, 0, 0, b""))
-            self._check_at(min(now_ms + CHECK_MS, *(request[1] for request in self._pending.values())), now_ms)
+            deadlines = [until_ms for _, until_ms, _, _ in self._pending.values()]
+            self._check_at(min(now_ms + CHECK_MS, *deadlines), now_ms)
 
     def _is_out_of_patience(self, late_ms: float) -> bool:
         """Return whether a pong that is ``late_ms`` overdue is too late for every pending request."""
@@ -204,7 +205,7 @@ class AgentStream:
 
     def fail(self, error: OSError) -> None:
         """Close the connection, and resume every step that waits for it with the error."""
-        pending = [request[0] for request in self._pending.values()]
+        pending = [suspension for suspension, _, _, _ in self._pending.values()]
         self.close()
         for suspension in (*pending, self.end):
             suspension.resume(error)

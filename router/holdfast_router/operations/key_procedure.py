@@ -28,7 +28,7 @@ from holdfast.protocol.redis_keys import FOREVER, KeyType, KeyView, key_digest, 
 from holdfast.protocol.tenants import KeyRole
 
 from .callers import Caller
-from .key_state import STRING, Key, KeyState
+from .key_state import NONE, STRING, Key, KeyState
 from .local_link import ask, trace_context
 from .locks import acquire_for_caller, attributed
 
@@ -36,7 +36,10 @@ T = TypeVar("T")
 
 GUESSES_MAX: Final = 4
 PRIORITY_STEPS_MAX: Final = 500
-"""The most Lua steps of a run that may have priority. A longer run also ends the guessing, which precedes admission."""
+"""The maximum number of Lua steps in a run that has priority.
+
+A longer run also ends the guessing, because guesses run before the command is admitted.
+"""
 RECALL_TTL_MS: Final = 1000
 """The TTL of the ordinary hold through which the router takes a name from negative caches or from an agent."""
 
@@ -123,9 +126,10 @@ class Procedure(Generic[T]):
         await _check_level(core, name)
         if key.wrote_value and key.exists:
             attributed(options, self._caller, core.group_of(name))
-        if initial.type != FREE.type:
+        if initial.type != NONE:
             if key.saw_value:
                 options.request = key_digest(initial.type, initial.value)
+            # An UPDATE has the expected deadline in its token column, and the expected token in its lease column.
             deadline, token = (initial.deadline, initial.token) if key.saw_ttl else (0, 0)
             status, _, detail = await self._send(core, Kind.UPDATE, name, options, ttl_ms, deadline, token)
         else:
@@ -179,14 +183,14 @@ def write(
 def _change_of(key: Key) -> tuple[Options, int]:
     """Return the options and the TTL column that describe the effect of a run."""
     if not key.exists:
-        return Options(mode=int(KeyType.FREE)), 0
+        return Options(mode=NONE), 0
     value, ttl_ms = key.current_value, key.current_ttl_ms
     if len(value) > METADATA_BYTES_MAX:
         raise InvalidArgument(f"a key's value must be at most {METADATA_BYTES_MAX} bytes, got {len(value)}")
     if ttl_ms is not None and ttl_ms > KEY_TTL_MS_MAX:
         raise InvalidArgument(f"a key's TTL must be at most 400 days ({KEY_TTL_MS_MAX} ms), got {ttl_ms} ms")
     options = Options(mode=key.current_type, metadata=value) if key.wrote_value else Options()
-    if key.wrote_ttl or key.initial.type == FREE.type:
+    if key.wrote_ttl or key.initial.type == NONE:
         return options, FOREVER if ttl_ms is None else ttl_ms
     return options, 0
 

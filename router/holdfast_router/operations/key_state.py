@@ -52,8 +52,10 @@ class Key:
         """The lock name. If it is None, the function sets it when it first touches a key."""
         self.steps = 0
         """The number of Lua steps that the run has taken. The function adds to it, even if it fails."""
-        self.current_type, self.current_value, self.current_ttl_ms = initial.type, initial.value, initial.ttl_ms
-        """The state so far. Only the caller of the function reads these fields, because that is not recorded."""
+        # Reads of these three fields are not recorded, so the function itself must use the properties.
+        self.current_type = initial.type
+        self.current_value = initial.value
+        self.current_ttl_ms = initial.ttl_ms
         self.saw_value = self.saw_ttl = self.wrote_value = self.wrote_ttl = False
 
     @property

@@ -27,7 +27,7 @@ from holdfast.protocol.tenants import KeyRole
 from .callers import Caller
 from .error_statuses import problem_of
 from .key_procedure import FREE, PRIORITY_STEPS_MAX, Procedure, write
-from .key_state import Key, KeyState, Locked
+from .key_state import NONE, Key, KeyState, Locked
 from .local_link import ask
 from .requests import Acquire, Done, Get, ListLocks, Release, Renew, Renewed, Watch
 from .streams import Shown
@@ -39,6 +39,7 @@ DEADLINE_MS: Final = 3_900
 KEY_TIMEOUT_MS: Final = 3_500.0
 """The timeout of one read or write. It ends before the deadline, because only the core knows if a write was sent."""
 THROTTLED_MS_MAX: Final = 2_000
+"""The time for which a command waits while its tenant is over the rate limit."""
 FLUSH_MS: Final = 2_500
 """The time after which a flush starts no further page, so that its last deletions are confirmed before the deadline."""
 STEPS_PER_OPERATION: Final = 200
@@ -46,6 +47,7 @@ STEPS_PER_OPERATION: Final = 200
 INCLUDED_WRITES: Final = 2
 """The number of writes that a command may send before each further one costs an operation."""
 
+_NO_EFFECT: Final = NotHeld("the command has changed nothing")
 _CODES: Final = {
     "unauthenticated": "WRONGPASS",
     "forbidden": "NOPERM",
@@ -56,7 +58,8 @@ _CODES: Final = {
 
 def error_text(error: HoldfastError) -> str:
     """Return the text of the error reply, which starts with its code."""
-    return f"{'LOCKED' if isinstance(error, Locked) else _CODES.get(problem_of(error).slug, 'ERR')} {error}"
+    code = "LOCKED" if isinstance(error, Locked) else _CODES.get(problem_of(error).slug, "ERR")
+    return f"{code} {error}"
 
 
 class KeyOperations:
@@ -102,9 +105,9 @@ class KeyOperations:
         try:
             await _in_time(caller, attempt, lambda: procedure.is_writing)
         finally:
-            more = (parsed + procedure.steps) // STEPS_PER_OPERATION + max(procedure.writes - INCLUDED_WRITES, 0)
-            if more:
-                self._charge(caller.tenant, more)
+            extra = (parsed + procedure.steps) // STEPS_PER_OPERATION + max(procedure.writes - INCLUDED_WRITES, 0)
+            if extra:
+                self._charge(caller.tenant, extra)
         return procedure.result()
 
     async def _finish(self, procedure: Procedure[T], caller: Caller, _: Struct) -> object:
@@ -117,6 +120,8 @@ class KeyOperations:
         return Done()
 
     async def read(self, caller: Caller, name: str) -> KeyState:
+        """Return the current state of a name."""
+
         def state_of(key: Key) -> KeyState:
             key.name = name
             return key.initial
@@ -126,8 +131,10 @@ class KeyOperations:
     async def wait_until_free(self, caller: Caller, name: str) -> None:
         """Return as soon as the name is free. This wait has no deadline."""
         async with aclosing(await _in_time(caller, partial(self._watch, caller, Watch(name=name)))) as states:
-            while not isinstance(view := await states.next_view(), LockView) or key_view(view).type != KeyType.FREE:
-                pass
+            while True:
+                view = await states.next_view()
+                if isinstance(view, LockView) and key_view(view).type == KeyType.FREE:
+                    return
 
     async def scan(self, caller: Caller, prefix: str, cursor: int, count: int) -> tuple[int, list[str]]:
         """Return the next cursor, and the names in use in the slots up to it. The first and last cursors are 0.
@@ -159,7 +166,7 @@ class KeyOperations:
         async def delete_page(slot: int, _: Caller, asked: ListLocks) -> int:
             nonlocal sent
             slot, views = await self._page(slot, LIST_PAGE_MAX, caller, asked)
-            core, deletion = self._core_of(caller.tenant), Options(mode=int(KeyType.FREE))
+            core, deletion = self._core_of(caller.tenant), Options(mode=NONE)
             keys = (view.name for view in views if key_view(view, show_revoked=True).type != KeyType.FOREIGN)
             names = list(filter(is_included, keys))
             sent += len(names)
@@ -186,20 +193,21 @@ class KeyOperations:
             raise Unavailable(f"the flush ran out of time after {sent} keys: send it again to delete the rest")
 
     async def _listed(self, caller: Caller, prefix: str, carry_out: Callable[[Caller, ListLocks], Awaitable[T]]) -> T:
+        """Run ``carry_out`` once it is admitted as a request to list ``prefix``."""
         result: T = await _in_time(caller, partial(self._admitted, caller, ListLocks(prefix=prefix), carry_out))
         return result
 
     async def _page(self, slot: int, count: int, caller: Caller, asked: ListLocks) -> tuple[int, list[LockView]]:
+        """Return the next cursor, and the locks in use in the slots from ``slot`` that every group has listed fully."""
         check_permission(caller.principal, KeyRole.READ, prefix_of(asked.prefix))
         core = self._core_of(caller.tenant)
-        pages = await asyncio.gather(*(_slots(core, group, asked.prefix, slot, count) for group in core.all_groups()))
+        pages = await asyncio.gather(
+            *(_list_slots(core, group, asked.prefix, slot, count) for group in core.all_groups())
+        )
         end = min(reached for reached, _ in pages)
         # Two groups may both list a name that is moving between them.
         views = {view.name: view for _, page in pages for view in page if slot_of(caller.tenant, view.name) < end}
         return end % SLOTS, [view for view in views.values() if key_view(view).type != KeyType.FREE]
-
-
-_NO_EFFECT: Final = NotHeld("the command has changed nothing")
 
 
 def _admitted_as(caller: Caller, procedure: Procedure[T], is_read: bool) -> Struct:
@@ -212,7 +220,9 @@ def _admitted_as(caller: Caller, procedure: Procedure[T], is_read: bool) -> Stru
     return Release(name=key.name) if procedure.has_write and not key.exists else Renew(name=key.name)
 
 
-async def _in_time(caller: Caller, attempt: Callable[[], Awaitable[T]], is_writing: Callable[[], bool] = bool) -> T:
+async def _in_time(
+    caller: Caller, attempt: Callable[[], Awaitable[T]], is_writing: Callable[[], bool] = lambda: False
+) -> T:
     """Return the result of ``attempt`` before the command's deadline. Repeat it for a while if it is throttled."""
     left_ms = DEADLINE_MS - caller.elapsed_ms()
     try:
@@ -231,7 +241,7 @@ async def _in_time(caller: Caller, attempt: Callable[[], Awaitable[T]], is_writi
     raise Unavailable("the command could not be completed within 4 s, and has changed nothing")
 
 
-async def _slots(
+async def _list_slots(
     core: ClientCore, group: GroupClient, prefix: str, slot: int, count: int
 ) -> tuple[int, list[LockView]]:
     """List a group's locks from ``slot`` to at least the end of that slot. Also return the first incomplete slot."""

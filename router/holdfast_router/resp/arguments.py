@@ -7,12 +7,13 @@ import re
 from collections.abc import Sequence
 from typing import Final
 
-from .replies import Error
+from .replies import Error, Refused
 
 INTEGER_MIN: Final = -(1 << 63)
 INTEGER_MAX: Final = (1 << 63) - 1
 SYNTAX: Final = "ERR syntax error"
 
+_SHOWN_BYTES_MAX: Final = 128
 _INTEGER: Final = re.compile(rb"0|-?[1-9]\d{0,18}")
 _FLOAT: Final = re.compile(
     rb"\s*+[-+]?(?:0x(?P<hex>[\da-f]++\.?[\da-f]*+|\.[\da-f]++)(?:p[-+]?\d++)?"
@@ -49,16 +50,32 @@ def double(text: bytes) -> float:
     raise Error("ERR value is not a valid float")
 
 
+def fits_arity(argv: Sequence[bytes], arity: int) -> bool:
+    """Return whether a command has ``arity`` words, including its name. A negative arity is a minimum."""
+    return len(argv) == arity if arity >= 0 else len(argv) >= -arity
+
+
+def is_flush_mode(options: Sequence[bytes]) -> bool:
+    """Return whether these are valid options of ``FLUSHDB``, ``FLUSHALL`` or ``SCRIPT FLUSH``."""
+    return [option.lower() for option in options] in ([], [b"sync"], [b"async"])
+
+
+def shown(argument: bytes) -> str:
+    """Return the start of an argument for an error message."""
+    return argument[:_SHOWN_BYTES_MAX].decode(errors="replace")
+
+
 def wrong_arity(name: bytes) -> Error:
     """Return the error for a command with too few or too many arguments."""
     return Error(b"ERR wrong number of arguments for '%s' command" % name.lower())
 
 
-def unknown_command(argv: Sequence[bytes]) -> str:
-    """Return the error text for a command that is not supported."""
-    shown = b""
+def unknown_command(argv: Sequence[bytes]) -> Refused:
+    """Return the error for a command that is not supported."""
+    quoted = b""
     for argument in argv[1:]:
-        if len(shown) >= 128:
+        if len(quoted) >= _SHOWN_BYTES_MAX:
             break
-        shown += b"'%s' " % argument[: 128 - len(shown)]
-    return (b"ERR unknown command '%s', with args beginning with: %s" % (argv[0][:128], shown)).decode(errors="replace")
+        quoted += b"'%s' " % argument[: _SHOWN_BYTES_MAX - len(quoted)]
+    arguments = quoted.decode(errors="replace")
+    return Refused(f"ERR unknown command '{shown(argv[0])}', with args beginning with: {arguments}")

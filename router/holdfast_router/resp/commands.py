@@ -12,9 +12,11 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Final
 
+from holdfast.protocol.redis_keys import TYPE_NAMES
+
 from ..operations.key_state import SORTED_SET, STRING, Key
 from . import sorted_sets
-from .arguments import INTEGER_MAX, INTEGER_MIN, SYNTAX, integer, unknown_command, wrong_arity
+from .arguments import INTEGER_MAX, INTEGER_MIN, SYNTAX, fits_arity, integer, unknown_command, wrong_arity
 from .names import database_number, lock_name, signalled_key
 from .replies import OK, WRONG_TYPE, Error, Refused, Reply, Status
 
@@ -45,19 +47,23 @@ class Context:
     def __init__(
         self, key: Key, database: int, protocol: int = 2, wall_clock: Callable[[], float] | None = None
     ) -> None:
-        self.key, self.database, self.protocol, self.wall_clock = key, database, protocol, wall_clock or time.time
-        self._caller: Context | None = None
+        self.key = key
+        self.database = database
+        self.protocol = protocol
+        self.wall_clock = wall_clock or time.time
+        self._outer: Context | None = None
+        """The context of the command that runs this script, or None outside a script."""
         self._now_ms: int | None = None
 
     def for_script(self) -> Context:
         """Return the context for a script, which gets RESP2 replies and whose ``SELECT`` ends with it."""
         context = Context(self.key, self.database, 2, self.wall_clock)
-        context._caller = self
+        context._outer = self
         return context
 
     def call(self, argv: Sequence[bytes]) -> Reply:
         """Run one command. Raise :class:`Error` if Redis would, and :class:`Refused` if only Holdfast does."""
-        command = check(argv, in_script=self._caller is not None)
+        command = check(argv, in_script=self._outer is not None)
         self.key.steps += max(len(argv) - FREE_ARGUMENTS, 0)
         keys = command.keys_of(argv)
         if command.writes and any(map(signalled_key, keys)):
@@ -77,8 +83,8 @@ class Context:
 
     def now_ms(self) -> int:
         """Return the Unix time of this run: the clock of the sorted set if it has a TTL, and else the wall clock."""
-        if self._caller is not None:
-            return self._caller.now_ms()
+        if self._outer is not None:
+            return self._outer.now_ms()
         if self._now_ms is None:
             self._now_ms = int(self.wall_clock() * 1000)
             if self.key.type == SORTED_SET:
@@ -104,9 +110,9 @@ def check(argv: Sequence[bytes], *, in_script: bool = False) -> Command:
     command = COMMANDS.get(name)
     if command is None:
         if name != b"lpush" or len(argv) < 2 or not signalled_key(argv[1]):
-            raise Refused(unknown_command(argv))
+            raise unknown_command(argv)
         command = _PUSH_SIGNAL
-    if len(argv) != command.arity and not 0 < -command.arity <= len(argv):
+    if not fits_arity(argv, command.arity):
         raise Error("ERR Wrong number of args calling Redis command from script") if in_script else wrong_arity(name)
     return command
 
@@ -121,7 +127,8 @@ def _mget(context: Context, *keys: bytes) -> Reply:
     return [context.key.value if context.key.type == STRING else None for _ in keys]
 
 
-def _set(context: Context, value: bytes, *options: bytes, name: str = "set") -> Reply:
+def _set_options(options: Sequence[bytes]) -> dict[bytes, bytes]:
+    """Return the options of ``SET`` in lower case, each with its value or an empty string."""
     given: dict[bytes, bytes] = {}
     rest = list(reversed(options))
     while rest:
@@ -136,13 +143,18 @@ def _set(context: Context, value: bytes, *options: bytes, name: str = "set") -> 
             raise Error(SYNTAX)
     if given.keys() >= {b"nx", b"xx"} or len(given.keys() & {b"ex", b"px", b"keepttl"}) > 1:
         raise Error(SYNTAX)
+    return given
+
+
+def _set(context: Context, value: bytes, *options: bytes, name: str = "set") -> Reply:
+    given = _set_options(options)
     ttl_ms = None
     if b"ex" in given or b"px" in given:
         ttl_ms = integer(given[b"ex"]) * 1000 if b"ex" in given else integer(given[b"px"])
-        _check_expiry(context, name, ttl_ms, 1)
+        _check_expiry(context, name, ttl_ms, least=1)
     key = context.key
     previous = _get(context) if b"get" in given else None
-    if (b"nx" if key.exists else b"xx") in given:
+    if (b"nx" in given and key.exists) or (b"xx" in given and not key.exists):
         return previous
     key.store(STRING, value)
     if b"keepttl" not in given:
@@ -150,7 +162,7 @@ def _set(context: Context, value: bytes, *options: bytes, name: str = "set") -> 
     return previous if b"get" in given else OK
 
 
-def _check_expiry(context: Context, name: str, ttl_ms: int, least: int) -> None:
+def _check_expiry(context: Context, name: str, ttl_ms: int, *, least: int) -> None:
     if not least <= ttl_ms <= INTEGER_MAX - int(context.wall_clock() * 1000):
         raise Error(f"ERR invalid expire time in '{name}' command")
 
@@ -163,7 +175,7 @@ def _delete(context: Context, *_keys: bytes) -> int:
 
 
 def _type(context: Context) -> Status:
-    return Status({STRING: b"string", SORTED_SET: b"zset"}.get(context.key.type, b"none"))
+    return Status(TYPE_NAMES.get(context.key.type, "none").encode())
 
 
 def _ttl(unit_ms: int, context: Context) -> int:
@@ -173,7 +185,7 @@ def _ttl(unit_ms: int, context: Context) -> int:
     return -1 if ttl_ms is None else (ttl_ms + unit_ms // 2) // unit_ms
 
 
-def _expire(name: str, context: Context, amount: bytes, *options: bytes) -> int:
+def _expire_flags(options: Sequence[bytes]) -> set[bytes]:
     for option in options:
         if option.lower() not in (b"nx", b"xx", b"gt", b"lt"):
             raise Error(b"ERR Unsupported option " + option)
@@ -182,10 +194,14 @@ def _expire(name: str, context: Context, amount: bytes, *options: bytes) -> int:
         raise Error("ERR NX and XX, GT or LT options at the same time are not compatible")
     if flags >= {b"gt", b"lt"}:
         raise Error("ERR GT and LT options at the same time are not compatible")
-    key = context.key
+    return flags
+
+
+def _expire(name: str, context: Context, amount: bytes, *options: bytes) -> int:
+    key, flags = context.key, _expire_flags(options)
     ttl_ms = integer(amount) * (1000 if name == "expire" else 1)
     if name != "pexpireat":
-        _check_expiry(context, name, ttl_ms, INTEGER_MIN)
+        _check_expiry(context, name, ttl_ms, least=INTEGER_MIN)
     if not key.exists:
         return 0
     if name == "pexpireat":
@@ -243,21 +259,21 @@ def _select(context: Context, number: bytes) -> Status:
     return OK
 
 
-_ALL: Final = slice(1, None)
-_NONE: Final = slice(0, 0)
-_PUSH_SIGNAL: Final = Command(lambda _context, _key, *items: len(items), -3, keys=_NONE)
+_ALL_KEYS: Final = slice(1, None)
+_NO_KEYS: Final = slice(0, 0)
+_PUSH_SIGNAL: Final = Command(lambda _context, _key, *items: len(items), -3, keys=_NO_KEYS)
 
 COMMANDS: Final[dict[bytes, Command]] = {
     b"get": Command(_get, 2),
-    b"mget": Command(_mget, -2, keys=_ALL),
+    b"mget": Command(_mget, -2, keys=_ALL_KEYS),
     b"set": Command(_set, -3, writes=True),
     b"setnx": Command(lambda context, value: int(_set(context, value, b"nx") is OK), 3, writes=True),
     b"setex": Command(lambda context, ttl, value: _set(context, value, b"ex", ttl, name="setex"), 4, writes=True),
     b"psetex": Command(lambda context, ttl, value: _set(context, value, b"px", ttl, name="psetex"), 4, writes=True),
     b"getset": Command(lambda context, value: _set(context, value, b"get"), 3, writes=True),
-    b"del": Command(_delete, -2, writes=True, keys=_ALL),
-    b"unlink": Command(_delete, -2, writes=True, keys=_ALL),
-    b"exists": Command(lambda context, *keys: len(keys) if context.key.exists else 0, -2, keys=_ALL),
+    b"del": Command(_delete, -2, writes=True, keys=_ALL_KEYS),
+    b"unlink": Command(_delete, -2, writes=True, keys=_ALL_KEYS),
+    b"exists": Command(lambda context, *keys: len(keys) if context.key.exists else 0, -2, keys=_ALL_KEYS),
     b"type": Command(_type, 2),
     b"ttl": Command(partial(_ttl, 1000), 2),
     b"pttl": Command(partial(_ttl, 1), 2),
@@ -274,6 +290,6 @@ COMMANDS: Final[dict[bytes, Command]] = {
     b"zrange": Command(partial(_zrange, False), -4),
     b"zrevrange": Command(partial(_zrange, True), -4),
     b"holdfast.token": Command(_token, 3),
-    b"time": Command(_time, 1, keys=_NONE),
-    b"select": Command(_select, 2, keys=_NONE),
+    b"time": Command(_time, 1, keys=_NO_KEYS),
+    b"select": Command(_select, 2, keys=_NO_KEYS),
 }

@@ -10,7 +10,7 @@ import math
 import operator
 from collections.abc import Callable, Iterator, Sequence
 from itertools import chain, repeat
-from typing import Any, Final
+from typing import Any, Final, NoReturn
 
 from holdfast.protocol.errors import Rejected
 
@@ -52,6 +52,7 @@ _ORDER: Final[dict[str, Callable[[Any, Any], bool]]] = {
     ">=": operator.ge,
 }
 _BREAK: Final[list[Value]] = []
+"""The outcome of a block that ends with ``break``. It is compared by identity."""
 
 
 class Run:
@@ -68,7 +69,7 @@ class Run:
     def reply(self, statements: list[Node], sha: bytes) -> Reply:
         """Run the script and return its reply, which may be an error. Raise ``Refused`` to discard its writes."""
         try:
-            return ReplyBuilder(self._spend).convert((self._block(statements) or [None])[0])
+            return ReplyBuilder(self._spend).convert(_first(self._block(statements)))
         except LuaError as error:
             text = b"ERR user_script:%d: %s" % (self._line, str(error).encode("latin-1"))
         except Error as error:
@@ -121,7 +122,7 @@ class Run:
     def _assign(self, line: int, targets: list[list[Node]], expressions: list[list[Node]]) -> None:
         self._spend(len(targets))
         if len(targets) == 1 and (only := targets[0][-1]).kind == "local":  # by far the most common assignment
-            self._locals[only.operand] = (self._values(expressions) or [None])[0]
+            self._locals[only.operand] = _first(self._values(expressions))
             return
         places = [
             (self._value(target[:-1]), self._value(target[-1].operand)) if len(target) > 1 else (None, None)
@@ -144,17 +145,18 @@ class Run:
     ) -> list[Value] | None:
         values = [self._value(each) for each in expressions] if is_numeric else self._values(expressions)
         self._line = line
-        for row in (
-            _count(values) if is_numeric else self._iterate(Node("call", line), *[*values, None, None, None][:3])
-        ):
+        for row in _count(values) if is_numeric else self._iterate(values, line):
             self._spend(len(slots))
             self._locals.update(zip(slots, chain(row, repeat(None)), strict=False))
             if (outcome := self._block(body)) is not None:
                 return None if outcome is _BREAK else outcome
         return None
 
-    def _iterate(self, loop: Node, function: Value, state: Value, control: Value) -> Iterator[list[Value]]:
-        while (row := self._call(function, loop, [state, control], loop.line)) and (control := row[0]) is not None:
+    def _iterate(self, values: list[Value], line: int) -> Iterator[list[Value]]:
+        """Yield the values of the variables of a generic ``for`` loop."""
+        function, state, control = [*values, None, None, None][:3]
+        source = Node("call", line)
+        while (row := self._call(function, source, [state, control], line)) and (control := row[0]) is not None:
             yield row
 
     def _call(self, function: Value, source: Node, arguments: list[Value], line: int) -> list[Value]:
@@ -169,10 +171,11 @@ class Run:
         if not expressions or (last := expressions[-1])[-1].kind != "call":
             return [self._value(each) for each in expressions]
         self._spend(1)
-        values = [self._value(each) for each in expressions[:-1]] if len(expressions) > 1 else []
+        values = [self._value(each) for each in expressions[:-1]]
         return values + self._call(self._value(last[:-1]), last[-2], self._values(last[-1].operand), last[-1].line)
 
     def _value(self, expression: list[Node]) -> Value:
+        """Evaluate an expression. ``source`` is the operation that gave the value so far, which errors name."""
         self._spend(len(expression))
         value: Value = None
         source = expression[0]
@@ -188,7 +191,7 @@ class Run:
                 key, self._line = self._value(operand), node.line
                 value = value.get(key)
             elif kind == "call":
-                value = (self._call(value, source, self._values(operand), node.line) or [None])[0]
+                value = _first(self._call(value, source, self._values(operand), node.line))
             elif kind == "table":
                 value = self._table(operand)
             elif kind in ("and", "or"):
@@ -212,7 +215,11 @@ class Run:
         return table
 
 
-def _missing_global(name: bytes) -> Value:
+def _first(values: list[Value] | None) -> Value:
+    return values[0] if values else None
+
+
+def _missing_global(name: bytes) -> NoReturn:
     if name in UNSUPPORTED_GLOBALS:
         raise unsupported(f"'{name.decode()}'")
     raise LuaError(f"Script attempted to access nonexistent global variable '{name.decode()}'")
@@ -226,6 +233,7 @@ def _type_error(action: str, value: Value, source: Node) -> LuaError:
 
 
 def _count(values: list[Value]) -> Iterator[list[Value]]:
+    """Yield the values of the variable of a numeric ``for`` loop."""
     numbers = []
     for value, role in zip(values, ("initial value", "limit", "step"), strict=True):
         if (number := to_number(value)) is None:
@@ -274,4 +282,5 @@ def _binary(kind: str, left: Value, left_source: Node, right: Value, right_sourc
     if type(left) is type(right) and isinstance(left, float | bytes):
         return _ORDER[kind](left, right)
     first, second = map(type_name, (right, left) if kind.startswith(">") else (left, right))
-    raise LuaError(f"attempt to compare {f'two {first} values' if first == second else f'{first} with {second}'}")
+    operands = f"two {first} values" if first == second else f"{first} with {second}"
+    raise LuaError(f"attempt to compare {operands}")

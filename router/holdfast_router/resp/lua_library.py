@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from functools import partial
 from itertools import chain
@@ -12,6 +12,7 @@ from typing import Final
 
 from .lua_parser import SCRIPT_NESTING_MAX
 from .lua_values import (
+    FieldKey,
     LuaError,
     Table,
     Value,
@@ -77,12 +78,16 @@ def _tonumber(call: Call) -> list[Value]:
     if not match or not digits or digits.strip(_DIGITS[:base]):
         return [None]
     number = int(digits.lstrip(b"0")[:65] or b"0", base)  # C's strtoul saturates, and 65 digits always overflow.
-    return [float(2**64 if number >= 2**64 else -number % 2**64 if match[1] == b"-" else number)]
+    if number >= 2**64:
+        return [float(2**64)]
+    return [float(-number % 2**64 if match[1] == b"-" else number)]
 
 
 def _tostring(call: Call) -> list[Value]:
-    if (value := call.value(0)) is None or isinstance(value, bool):
-        return [b"nil" if value is None else b"true" if value else b"false"]
+    if (value := call.value(0)) is None:
+        return [b"nil"]
+    if isinstance(value, bool):
+        return [b"true" if value else b"false"]
     if (text := to_string(value)) is None:
         raise unsupported(f"'tostring' of a {type_name(value)}")  # Lua would show its address.
     return [text]
@@ -90,11 +95,11 @@ def _tostring(call: Call) -> list[Value]:
 
 def _pairs(call: Call) -> list[Value]:
     table = call.table(0)
-    keys = chain(map(float, range(1, len(table.array) + 1)), list(table.fields))
+    keys: Iterator[FieldKey] = chain(map(float, range(1, len(table.array) + 1)), list(table.fields))
 
     def advance(_: Call) -> list[Value]:
         for stored in keys:
-            key: Value = stored[0] if isinstance(stored, tuple) else stored  # type: ignore[assignment]  # it was a Value
+            key = stored[0] if isinstance(stored, tuple) else stored
             if (value := table.get(key)) is not None:
                 return [key, value]
             call.spend(1)
@@ -160,7 +165,9 @@ def _from_reply(reply: Reply, spend: Callable[[int], None]) -> Value:
         return Table(fields={b"ok": reply.text})
     if isinstance(reply, Double):
         return reply.text
-    return float(reply) if isinstance(reply, int) else reply if isinstance(reply, bytes) else False
+    if isinstance(reply, int):
+        return float(reply)
+    return reply if isinstance(reply, bytes) else False
 
 
 @dataclass(slots=True)
@@ -173,8 +180,10 @@ class ReplyBuilder:
     def convert(self, value: Value, depth: int = 1) -> Reply:
         if isinstance(value, float):
             return to_integer(value)
+        if isinstance(value, bytes):
+            return self._counted(value)
         if not isinstance(value, Table):
-            return self._counted(value) if isinstance(value, bytes) else 1 if value is True else None
+            return 1 if value is True else None
         if depth > SCRIPT_NESTING_MAX:
             raise Refused(f"ERR the reply of a script must have at most {SCRIPT_NESTING_MAX} levels of nesting")
         if isinstance(text := value.fields.get(b"err"), bytes):
@@ -224,6 +233,7 @@ GLOBALS: Final[dict[bytes, Value]] = {
     ),
 }
 STRING_METHODS: Final = _library("string")
+"""The methods of strings. The table is empty, so that looking one up reports it as unsupported."""
 UNSUPPORTED_GLOBALS: Final = frozenset(
     b"_G _VERSION assert bit cjson cmsgpack collectgarbage coroutine error gcinfo getmetatable load loadstring next os "
     b"pcall rawequal rawget rawset select setmetatable string struct xpcall".split()

@@ -13,7 +13,7 @@ from typing import Any, Final, NamedTuple, TypeVar
 from msgspec import Struct
 
 from .arguments import strtod
-from .lua_values import check_string, unsupported
+from .lua_values import c_string, check_string, unsupported
 from .replies import Error, Refused
 
 SCRIPT_BYTES_MAX: Final = 8 * 1024
@@ -54,7 +54,20 @@ class Token(NamedTuple):
 
 
 class Node(Struct, frozen=True):
-    """A statement, or one operation of an expression."""
+    """A statement, or one operation of an expression. Its ``kind`` determines its ``operand``.
+
+    Statements:
+        ``=``: The targets and the expressions. A call as a statement is an assignment without targets.
+        ``if``: The pairs of a condition and a block, and the ``else`` block. ``do`` is an ``if`` without conditions.
+        ``for``: Whether the loop is numeric, its expressions, the numbers of its variables, and its block.
+        ``return``: The expressions. ``break`` has no operand.
+
+    Operations:
+        ``constant``, ``local``, ``global``: The value, the variable's number, or the variable's name.
+        ``table``: The pairs of a key, or None, and a value.
+        ``call``: The arguments.
+        ``index`` and binary operators: The expression on the right. Unary operators and ``parentheses`` have none.
+    """
 
     kind: str
     line: int
@@ -66,7 +79,7 @@ class Node(Struct, frozen=True):
 def _syntax_error(problem: str, near: bytes, line: int) -> Error:
     return Error(
         b"ERR Error compiling script (new function): user_script:%d: %s near '%s'"
-        % (line, problem.encode(), near.partition(b"\0")[0])
+        % (line, problem.encode(), c_string(near))
     )
 
 
@@ -150,7 +163,11 @@ class Parser:
         return self._peeked.kind
 
     def _accept(self, kind: str) -> bool:
-        return self._token.kind == kind and bool(self._advance())
+        """Consume the current token if it is of this kind, and return whether it was."""
+        if self._token.kind != kind:
+            return False
+        self._advance()
+        return True
 
     def _expect(self, kind: str, opener: Token | None = None) -> Token:
         if self._token.kind == kind:
@@ -161,9 +178,8 @@ class Parser:
 
     def _error(self, problem: str) -> Error:
         text = self._token.text
-        return _syntax_error(
-            problem, b"char(%d)" % text[0] if text[0] < 32 or text[0] == 127 else text, self._token.line
-        )
+        is_control = text[0] < 32 or text[0] == 127
+        return _syntax_error(problem, b"char(%d)" % text[0] if is_control else text, self._token.line)
 
     def _node(self, kind: str, operand: object = None, origin: tuple[str, bytes] | None = None) -> Node:
         return Node(kind, self._previous.line, operand, origin)
@@ -267,13 +283,13 @@ class Parser:
             chain = self._literal() or self._primary()
         while (precedence := _PRECEDENCE.get(self._token.kind, 0)) > above:
             operator = self._advance().kind
-            is_right_associative = operator == ".."
-            right = self._expression(precedence - is_right_associative)
+            right = self._expression(precedence - 1 if operator == ".." else precedence)  # ".." groups to the right.
             chain.append(self._node(operator, right, right[-1].origin if operator in ("and", "or") else None))
         self._depth -= 1
         return chain
 
     def _literal(self) -> list[Node]:
+        """Parse a constant or a table constructor. Return an empty list if neither follows."""
         token = self._token
         if token.kind in ("<number>", "<string>", *_CONSTANTS):
             self._advance()

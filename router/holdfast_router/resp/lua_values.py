@@ -15,6 +15,8 @@ from .replies import Refused
 STRING_BYTES_MAX: Final = 4 * 1024
 
 Value: TypeAlias = "bool | float | bytes | Table | Callable[..., list[Value]] | None"
+FieldKey: TypeAlias = "Value | tuple[bool]"
+"""A key in ``Table.fields``. A boolean is wrapped in a tuple, because Python takes True for 1."""
 
 
 class LuaError(Exception):
@@ -27,12 +29,12 @@ class Table:
     __slots__ = ("array", "fields", "library")
 
     def __init__(
-        self, items: Iterable[Value] = (), fields: dict[object, Value] | None = None, library: str = ""
+        self, items: Iterable[Value] = (), fields: dict[FieldKey, Value] | None = None, library: str = ""
     ) -> None:
         self.array = list(items)
         """The values of the keys from 1 to the table's length. The last one is never nil."""
         self.fields = fields or {}
-        """The other values. A boolean key is wrapped in a tuple, because Python takes True for 1."""
+        """The values of all other keys."""
         self.library = library
 
     def get(self, key: Value) -> Value:
@@ -95,7 +97,7 @@ def c_string(text: bytes) -> bytes:
 
 
 def to_number(value: Value) -> float | None:
-    """Convert a string to a number as arithmetic does. Return None if the value is no number."""
+    """Convert a string to a number as arithmetic does. Return None if the value is not a number."""
     if isinstance(value, bytes):
         return strtod(c_string(value).strip())
     return value if isinstance(value, float) else None

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Final
 
-from .arguments import integer, wrong_arity
+from .arguments import integer, is_flush_mode, shown, wrong_arity
 from .commands import Context
 from .lua import Run
 from .lua_parser import Node, Parser
@@ -16,10 +16,12 @@ from .replies import OK, Error, Refused, Reply
 
 TENANT_SCRIPTS_MAX: Final = 256
 CACHE_BYTES_MAX: Final = 64 << 20
-_TOKEN_BYTES: Final = 400
-_SCRIPT_BYTES: Final = 1000
-"""Upper estimates of the memory that each token of a parsed script takes, and each script besides its tokens."""
 
+_TOKEN_BYTES: Final = 400
+"""An upper estimate of the memory that each token of a parsed script takes."""
+_SCRIPT_BYTES: Final = 1000
+"""An upper estimate of the memory that a script takes besides its tokens."""
+_SHA_LENGTH: Final = 40
 _NO_SCRIPT: Final = "NOSCRIPT No matching script. Please use EVAL."
 
 
@@ -47,7 +49,7 @@ class ScriptCall:
     """The declared keys. A script may use another key instead, as in Redis."""
     argv: Sequence[bytes] = ()
     parsed: int = 0
-    """The number of tokens that were parsed for this command, which count towards the tenant's rate."""
+    """The number of tokens that were parsed for this command, which count toward the tenant's rate."""
 
     def run(self, context: Context) -> Reply:
         """Return the reply, and add the steps to the context's key. Raise ``Refused`` to discard the writes."""
@@ -71,7 +73,7 @@ class ScriptCache:
         self._size = 0
 
     def prepare(self, tenant: int, argv: Sequence[bytes]) -> ScriptCall:
-        """Prepare ``EVAL``, ``EVALSHA`` or ``SCRIPT``.
+        """Prepare ``EVAL``, ``EVALSHA`` or ``SCRIPT``, whose arity the caller has checked.
 
         Errors are deferred until the call runs, so that a tenant is also charged for parsing an invalid script.
         """
@@ -84,10 +86,8 @@ class ScriptCache:
         return call
 
     def _evaluate(self, tenant: int, argv: Sequence[bytes], call: ScriptCall) -> _Script:
-        if len(argv) < 3:
-            raise wrong_arity(argv[0])
         is_by_sha = argv[0].lower() == b"evalsha"
-        if is_by_sha and len(argv[1]) != 40:
+        if is_by_sha and len(argv[1]) != _SHA_LENGTH:
             raise Error(_NO_SCRIPT)
         count, arguments = integer(argv[2]), argv[3:]
         if not 0 <= count <= len(arguments):
@@ -100,8 +100,6 @@ class ScriptCache:
         return script
 
     def _manage(self, tenant: int, argv: Sequence[bytes], call: ScriptCall) -> Reply:
-        if len(argv) < 2:
-            raise wrong_arity(argv[0])
         action, arguments = argv[1].lower(), argv[2:]
         if action == b"load" and len(arguments) == 1:
             return self._load(tenant, arguments[0], call).sha
@@ -110,9 +108,8 @@ class ScriptCache:
         if action in (b"load", b"exists"):
             raise wrong_arity(b"script|" + action)
         if action != b"flush":
-            name = argv[1][:128].decode(errors="replace")
-            raise Refused(f"ERR unknown subcommand '{name}'. SCRIPT supports only LOAD, EXISTS and FLUSH.")
-        if [mode.lower() for mode in arguments] not in ([], [b"sync"], [b"async"]):
+            raise Refused(f"ERR unknown subcommand '{shown(argv[1])}'. SCRIPT supports only LOAD, EXISTS and FLUSH.")
+        if not is_flush_mode(arguments):
             raise Error("ERR SCRIPT FLUSH only support SYNC|ASYNC option")
         self._size -= self._tenants.pop(tenant, _Scripts()).size
         return OK

@@ -1,14 +1,14 @@
 """The commands on sorted sets, which Symfony uses for every lock.
 
 A set is stored in its key's value as the MessagePack array ``[expiry time or nil, [[score, member], ...]]``. The expiry
-time less the key's remaining TTL is the set's clock. Scripts expire members by that clock, so the wall clocks of
+time minus the key's remaining TTL is the set's clock. Scripts expire members by that clock, so the wall clocks of
 routers do not decide when a member has expired.
 """
 
 from __future__ import annotations
 
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Final
 
 import msgspec
@@ -20,7 +20,7 @@ from .arguments import SYNTAX, double, integer, strtod
 from .replies import WRONG_TYPE, Double, Error, Refused, Reply
 
 Rows = list[tuple[float, bytes]]
-"""The scores and members of a set, in ascending order."""
+"""Pairs of a score and a member. A stored set has them in ascending order."""
 
 _DECODER: Final = msgspec.msgpack.Decoder(tuple[int | None, Rows])
 
@@ -51,7 +51,8 @@ def store(key: Key, expires_ms: int | None, rows: Rows) -> None:
     key.store(SORTED_SET, msgspec.msgpack.encode((expires_ms, rows)))
 
 
-def zadd(key: Key, *arguments: bytes) -> Reply:
+def _zadd_arguments(arguments: Sequence[bytes]) -> tuple[set[bytes], Rows]:
+    """Return the flags of ``ZADD``, and its scores and members in the given order."""
     flags = set()
     first = 0
     while first < len(arguments) and (flag := arguments[first].lower()) in (b"nx", b"xx", b"gt", b"lt", b"ch", b"incr"):
@@ -66,14 +67,18 @@ def zadd(key: Key, *arguments: bytes) -> Reply:
         raise Error("ERR GT, LT, and/or NX options at the same time are not compatible")
     if b"incr" in flags and len(pairs) > 2:
         raise Error("ERR INCR option supports a single increment-element pair")
-    given = [(double(score), member) for score, member in zip(pairs[::2], pairs[1::2], strict=True)]
+    return flags, [(double(score), member) for score, member in zip(pairs[::2], pairs[1::2], strict=True)]
+
+
+def zadd(key: Key, *arguments: bytes) -> Reply:
+    flags, given = _zadd_arguments(arguments)
     expires_ms, rows = load(key)
     scores = {member: score for score, member in rows}
     changed = 0
     accepted: Double | None = None
     for number, member in given:
         old = scores.get(member)
-        if (b"xx" if old is None else b"nx") in flags:
+        if (b"nx" in flags and old is not None) or (b"xx" in flags and old is None):
             continue
         score = old + number if old is not None and b"incr" in flags else number
         if math.isnan(score):
@@ -81,7 +86,8 @@ def zadd(key: Key, *arguments: bytes) -> Reply:
         if old is not None and ((b"gt" in flags and score <= old) or (b"lt" in flags and score >= old)):
             continue
         changed += score != old
-        scores[member], accepted = score + 0.0, _format(score)  # Redis stores -0 as 0.
+        scores[member] = score + 0.0  # Redis stores -0 as 0.
+        accepted = _format(score)
     if changed:
         store(key, expires_ms, sorted((score, member) for member, score in scores.items()))
     if b"incr" in flags:
@@ -128,7 +134,7 @@ def zrange(key: Key, start: bytes, stop: bytes, *options: bytes, is_zrevrange: b
             raise Error(SYNTAX)
     step = -1 if is_zrevrange or b"rev" in flags else 1
     if b"byscore" in flags:
-        is_within = _score_range(*(start, stop)[::step])
+        is_within = _score_range(start, stop) if step == 1 else _score_range(stop, start)
         rows = [row for row in load(key)[1][::step] if is_within(row[0])]
         rows = [] if offset < 0 else rows[offset : None if count < 0 else offset + count]
     elif count != -1:

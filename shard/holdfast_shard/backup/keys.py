@@ -17,20 +17,22 @@ from ..machine.timers import NEVER
 
 def live_keys(row: LockRow, slot: int, clock: int) -> list[MovedKey]:
     """Return the row's key as a move would export it, unless the row has none or it has ended by ``clock``."""
-    return [
-        MovedKey(
-            row.tenant, slot, row.name, hold.key_type, hold.metadata, hold.token,
-            FOREVER if deadline_of(hold) == NEVER else deadline_of(hold) - clock, clock - hold.since, hold.caller, None,
-        )
-        for hold in row.holders
-        if hold.key_type and deadline_of(hold) > clock
-    ]  # fmt: skip
+    return [_exported(row, hold, slot, clock) for hold in row.holders if hold.key_type and deadline_of(hold) > clock]
+
+
+def _exported(row: LockRow, key: HoldRow, slot: int, clock: int) -> MovedKey:
+    remaining_ms = FOREVER if deadline_of(key) == NEVER else deadline_of(key) - clock
+    held_ms = clock - key.since
+    return MovedKey(
+        row.tenant, slot, row.name, key.key_type, key.metadata, key.token, remaining_ms, held_ms, key.caller, None
+    )
 
 
 def revoked(key: MovedKey, clock: int) -> HoldRow:
     """Return the revoked hold of a key in a restored group that starts at ``clock``. Its lease has no number yet."""
     deadline = NEVER if key.remaining_ms == FOREVER else clock + key.remaining_ms
-    since, revocation = max(clock - key.held_ms, 0), (int(Reason.FORCED), deadline, "restored from a backup")
+    since = max(clock - key.held_ms, 0)
+    revocation = (int(Reason.FORCED), deadline, "restored from a backup")
     return HoldRow(
         LeaseRow(KEY_OWNER, 0, (deadline, 0, 0)), seq=0, token=key.token, mode=EXCLUSIVE, permits=1, since=since,
         asked=since, count=1, metadata=key.value, lock_delay=0, why=FREE, revocation=revocation, request=b"",
@@ -39,10 +41,13 @@ def revoked(key: MovedKey, clock: int) -> HoldRow:
 
 
 def deadline_of(key: HoldRow) -> int:
+    """Return the end of a key's lease on the group clock."""
     return 0 if key.lease.plain is None else key.lease.plain[0]
 
 
 def recency(key: HoldRow) -> tuple[int, int]:
-    """Return the rank of a version of a key. A later grant has ended the earlier one, and of two versions of one grant
-    the longer is safer."""
+    """Return the rank by which two versions of a key are compared.
+
+    A later grant has ended the earlier one. If both have the same token, the version that lasts longer is safer.
+    """
     return key.token, deadline_of(key)

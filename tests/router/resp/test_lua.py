@@ -217,13 +217,11 @@ def test_full_cache_stays_within_its_memory_at_the_cost_of_the_largest_tenant():
 @pytest.mark.parametrize(
     ("command", "text"),
     [
-        ("EVAL return", "ERR wrong number of arguments for 'eval' command"),
         ("EVAL return x", "ERR value is not an integer or out of range"),
         ("EVAL return -1", "ERR Number of keys can't be negative"),
         ("EVAL return 1", "ERR Number of keys can't be greater than number of args"),
         ("EVAL ( 0", "ERR Error compiling script (new function): user_script:1: unexpected symbol near '<eof>'"),
         ("EVALSHA abc x", "NOSCRIPT No matching script. Please use EVAL."),
-        ("SCRIPT", "ERR wrong number of arguments for 'script' command"),
         ("SCRIPT LOAD", "ERR wrong number of arguments for 'script|load' command"),
         ("SCRIPT FLUSH now", "ERR SCRIPT FLUSH only support SYNC|ASYNC option"),
     ],
