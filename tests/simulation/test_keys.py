@@ -34,7 +34,7 @@ def _sdk(*steps: Step, after_s: float = 0.0) -> Client:
 
 
 def _check(*clients: Client, reaches: tuple[str, ...], seconds: float = 2.0, **shape: Any) -> None:
-    """Steps keep their pauses until the last fault, so this adds a harmless one after ``seconds``."""
+    """Run a plan. Steps keep their pauses only until the last fault, so add a harmless one after ``seconds``."""
     faults = (*shape.pop("faults", ()), Fault(seconds, "slew"))
     verdict = run(replace(Plan(1, groups=1, routers=1, clients=clients, faults=faults, nodes=1), **shape))
     assert verdict.violation == ""

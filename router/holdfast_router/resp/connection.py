@@ -22,14 +22,15 @@ from .replies import Error, Reply
 from .session import Session, Work, error_reply
 
 PIPELINED_MAX: Final = 256
+"""The maximum number of a connection's commands that have no reply yet."""
 PIPELINED_BYTES_MAX: Final = 256 << 10
-"""The number and total size of a connection's commands without a reply at which it starts no further ones."""
+"""The total size of those commands at which the connection starts no further ones."""
 UNREAD_BYTES_MAX: Final = 1 << 20
 """The size of the replies that the client has not read at which the connection starts no further commands."""
 TURN_COMMANDS_MAX: Final = 32
+"""The number of commands that the busy connections of a tenant together start in one turn of the event loop."""
 TURN_BYTES_MAX: Final = 8 << 10
-"""The number and total size of commands after which a connection lets the event loop serve others. The busy
-connections of a tenant share this number."""
+"""The total size of commands after which a connection lets the event loop serve others."""
 LOGIN_S: Final = 10.0
 """The time within which a new connection must authenticate."""
 
@@ -175,7 +176,10 @@ class RespConnection(asyncio.Protocol):
             is_full = len(self._parser.buffer) > COMMAND_BYTES_MAX
             if is_full != self._is_paused:
                 self._is_paused = is_full
-                (self._transport.pause_reading if is_full else self._transport.resume_reading)()
+                if is_full:
+                    self._transport.pause_reading()
+                else:
+                    self._transport.resume_reading()
 
     def _close(self) -> None:
         if self._is_open:
@@ -194,7 +198,8 @@ class RespConnection(asyncio.Protocol):
             if is_full or None in self._latest or "write" in self._timers or session.has_quit or not self._has_turn():
                 return False
             bytes_max = ANONYMOUS_BYTES_MAX if session.caller is None else COMMAND_BYTES_MAX
-            size, arguments = bytes_max, []  # A command that the parser rejects counts as the largest one.
+            size = bytes_max  # A command that the parser rejects counts as the largest one.
+            arguments: list[bytes] = []
             try:
                 command = self._parser.take(bytes_max)
                 if command is None:
@@ -236,14 +241,20 @@ class RespConnection(asyncio.Protocol):
         pending = _Pending(size, self.session.protocol)
         if isinstance(begun, Work):
             begun.caller = replace(begun.caller, arrived_ms=begun.caller.arrived_ms - self._waited_ms())
-            earlier = [task for task in ([self._latest.get(begun.key)] if begun.key else self._latest.values()) if task]
-            pending.work, pending.task = begun, self._loop.create_task(self._run_after(earlier, begun))
+            pending.work = begun
+            pending.task = self._loop.create_task(self._run_after(self._tasks_before(begun), begun))
             pending.task.add_done_callback(self._advance)
             self._latest[begun.key] = pending.task
         else:
             pending.reply = begun
         self._pending.append(pending)
         self._pending_bytes += size
+
+    def _tasks_before(self, work: Work) -> list[asyncio.Task[Reply]]:
+        """Return the tasks that must finish before a command may start."""
+        if work.key is None:
+            return list(self._latest.values())
+        return [self._latest[work.key]] if work.key in self._latest else []
 
     def _waited_ms(self) -> float:
         """Return how long the command that was just parsed has been in the buffer. It counts toward its deadline."""

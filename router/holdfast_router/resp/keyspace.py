@@ -13,8 +13,8 @@ from holdfast.protocol.errors import HoldfastError
 
 from ..operations import Caller
 from ..operations.keys import KeyOperations, error_text
-from .arguments import SYNTAX, integer, strtod
-from .names import key_of, lock_name, prefix_of, signalled_key
+from .arguments import SYNTAX, integer, is_flush_mode, strtod
+from .names import database_prefix, key_of, lock_name, signalled_key
 from .pacing import Pacer
 from .patterns import matches
 from .replies import NIL_ARRAY, OK, Error, Refused, Reply
@@ -54,7 +54,7 @@ class Keyspace:
 
     def _prefix(self, pattern: bytes) -> str:
         """Return the start that all matching lock names share, so that API keys with a prefix can list too."""
-        return prefix_of(self._database) + _WILDCARD.split(pattern, 1)[0].decode(errors="ignore")
+        return database_prefix(self._database) + _WILDCARD.split(pattern, 1)[0].decode(errors="ignore")
 
     async def _matching(self, caller: Caller, pattern: bytes, names: list[str]) -> Reply:
         found: list[Reply] = []
@@ -69,7 +69,7 @@ class Keyspace:
     async def flushdb(self, caller: Caller, *options: bytes) -> Reply:
         _check_flush(options)
         database = self._database
-        await self._operations.flush(caller, prefix_of(database), lambda name: key_of(database, name) is not None)
+        await self._operations.flush(caller, database_prefix(database), lambda name: key_of(database, name) is not None)
         return OK
 
     async def flushall(self, caller: Caller, *options: bytes) -> Reply:
@@ -78,7 +78,7 @@ class Keyspace:
         return OK
 
     async def blpop(self, caller: Caller, *arguments: bytes) -> Reply:
-        """Wait until the lock of python-redis-lock is free whose signal list is the key."""
+        """Wait until a lock of python-redis-lock is free. The key is the name of that lock's signal list."""
         timeout_s, key = strtod(arguments[-1]), signalled_key(arguments[0])
         if timeout_s is None or not math.isfinite(timeout_s):
             raise Error("ERR timeout is not a float or out of range")
@@ -95,7 +95,7 @@ class Keyspace:
 
 
 def _check_flush(options: Sequence[bytes]) -> None:
-    if [option.lower() for option in options] not in ([], [b"sync"], [b"async"]):
+    if not is_flush_mode(options):
         raise Error(SYNTAX)
 
 
@@ -106,6 +106,7 @@ async def run_each(name: bytes, runs: list[Callable[[Caller], Awaitable[Reply]]]
         ended = await asyncio.gather(*(run(caller) for run in runs[at : at + KEYS_AT_ONCE]), return_exceptions=True)
         replies += [each for each in ended if not isinstance(each, BaseException)]
         if errors := [each for each in ended if isinstance(each, BaseException)]:
+            # An unknown outcome must not be hidden behind a definite error.
             error = min(errors, key=lambda each: getattr(each, "definite", True))
             if isinstance(error, HoldfastError) and name in (b"del", b"unlink") and 1 in replies:
                 raise Refused(f"{error_text(error)} ({replies.count(1)} of the other keys were deleted)")

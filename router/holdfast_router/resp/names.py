@@ -26,7 +26,7 @@ def database_number(text: bytes) -> int:
     return number
 
 
-def prefix_of(database: int) -> str:
+def database_prefix(database: int) -> str:
     """Return the prefix of the lock names in a database."""
     return f"db{database}/" if database else ""
 
@@ -35,12 +35,12 @@ def lock_name(database: int, key: bytes) -> str:
     """Return the lock name of a key. An invalid name is refused, because an escaped form could be another key."""
     try:
         name = key.decode()
-        check_name(name and prefix_of(database) + name)
+        check_name(name and database_prefix(database) + name)
     except UnicodeDecodeError:
         raise Refused(f"ERR a key must be valid UTF-8, got {key[:64]!r}") from None
     except InvalidName as error:
         raise Refused(f"ERR a key must be a valid lock name: {error}") from None
-    return prefix_of(database) + name
+    return database_prefix(database) + name
 
 
 def key_of(database: int, name: str) -> bytes | None:

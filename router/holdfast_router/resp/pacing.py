@@ -1,7 +1,7 @@
 """Limits the share of a router's event loop that one tenant takes with work that the rate limit does not bound.
 
-Commands are parsed before their admission, and a script runs before it because its first runs decide its priority.
-This work is counted in steps. A step of a script, a token and an argument each take a few microseconds.
+The router parses a command before the rate limit admits it. It also runs a script before then, because the first runs
+decide the script's priority. This work is counted in steps of a few microseconds: a Lua step, a token or an argument.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ BURST_STEPS: Final = 5_000
 FREE_STEPS: Final = 64
 """The number of steps that parsing a command, or running a script, may take without being counted."""
 HEAVY_STEPS: Final = 1_000
-"""The number of steps after which a connection lets the tenant's other connections, such as holders, go first."""
+"""The number of steps after which a connection is *heavy*, and lets the tenant's other connections go first."""
 RESERVE_STEPS: Final = 15_000
 """The number of steps beyond the burst that connections may take before they are heavy."""
 _CHECK_S: Final = 0.001
@@ -56,17 +56,21 @@ class Pacer:
         self.budget.repaid_at = max(self.budget.repaid_at, self._clock()) + steps / STEPS_PER_S
 
     @property
+    def _is_heavy(self) -> bool:
+        return self._spent > HEAVY_STEPS
+
+    @property
     def is_behind(self) -> bool:
         """Whether further work must wait for its turn. A heavy connection overtakes only if the budget is full."""
         used = (self.budget.repaid_at - self._clock()) * STEPS_PER_S
-        if self._spent <= HEAVY_STEPS:
+        if not self._is_heavy:
             return used > BURST_STEPS + RESERVE_STEPS
         return used > (0 if self.budget.queue.locked() else BURST_STEPS)
 
     async def turn(self) -> None:
         """Wait behind earlier connections until the budget allows more work."""
         budget = self.budget
-        async with self._own_queue, budget.heavy_queue if self._spent > HEAVY_STEPS else nullcontext(), budget.queue:
+        async with self._own_queue, budget.heavy_queue if self._is_heavy else nullcontext(), budget.queue:
             while True:
                 await asyncio.sleep(_CHECK_S)  # This also lets the previous connection spend first.
                 if budget.repaid_at - self._clock() <= BURST_STEPS / STEPS_PER_S:

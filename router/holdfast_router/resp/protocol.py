@@ -8,8 +8,9 @@ from typing import Final
 from .replies import Double, Error, NilArray, Refused, Reply, Status
 
 ANONYMOUS_BYTES_MAX: Final = 4 << 10
+"""The maximum size of an encoded command before authentication."""
 COMMAND_BYTES_MAX: Final = 64 << 10
-"""The maximum size of an encoded command before authentication, and after it."""
+"""The maximum size of an encoded command after authentication."""
 
 _SHORT_BYTES_MAX: Final = 1024
 _SHORT_COUNTS: Final = {b"*%d\r\n" % count: count for count in range(1, 10)}
@@ -83,7 +84,8 @@ class Parser:
         Nearly all commands are like this. Splitting only guesses the arguments, so their lengths are then compared.
         """
         count = _SHORT_COUNTS.get(bytes(self.buffer[:4]), 0)
-        *lines, rest = (start := bytes(self.buffer[: min(_SHORT_BYTES_MAX, bytes_max)])).split(b"\r\n", 2 * count + 1)
+        start = bytes(self.buffer[: min(_SHORT_BYTES_MAX, bytes_max)])
+        *lines, rest = start.split(b"\r\n", 2 * count + 1)
         arguments = lines[2::2]
         if not count or len(arguments) != count or lines[1::2] != [b"$%d" % len(each) for each in arguments]:
             return None
@@ -163,8 +165,10 @@ def encode(reply: Reply, protocol: int) -> bytes:
             return b"+%b\r\n" % reply.text.translate(_ONE_LINE)
         case int():
             return b":%d\r\n" % reply
-        case None | NilArray():
-            return b"_\r\n" if protocol == 3 else b"$-1\r\n" if reply is None else b"*-1\r\n"
+        case None:
+            return b"_\r\n" if protocol == 3 else b"$-1\r\n"
+        case NilArray():
+            return b"_\r\n" if protocol == 3 else b"*-1\r\n"
         case Verbatim() if protocol == 3:
             return b"=%d\r\ntxt:%b\r\n" % (len(reply) + 4, reply)
         case bytes():

@@ -16,11 +16,11 @@ from ..operations import Caller, Operations
 from ..operations.key_procedure import PRIORITY_STEPS_MAX
 from ..operations.key_state import Key, KeyState
 from ..operations.keys import error_text
-from .arguments import SYNTAX, integer, wrong_arity
+from .arguments import SYNTAX, fits_arity, integer, shown, wrong_arity
 from .commands import Context, check
 from .keyspace import Keyspace, run_each
 from .lua import RUN_STEPS_MAX
-from .names import database_number, lock_name, prefix_of
+from .names import database_number, database_prefix, lock_name
 from .pacing import FREE_STEPS, Budget, Pacer
 from .protocol import COMMAND_BYTES_MAX, ProtocolError, Verbatim
 from .replies import NIL_ARRAY, OK, Error, Refused, Reply, Status
@@ -43,7 +43,7 @@ _ARITIES: Final = {
     b"multi": 1, b"exec": 1, b"discard": 1, b"watch": -2, b"unwatch": 1, b"eval": -3, b"evalsha": -3, b"script": -2,
     b"keys": 2, b"scan": -2, b"flushdb": -1, b"flushall": -1, b"blpop": -3,
 }  # fmt: skip
-"""The commands that ``commands`` does not implement, or not alone, with their arities."""
+"""The arities of the commands that the session handles. All other commands are in ``commands.COMMANDS``."""
 _SCRIPTING: Final = (b"eval", b"evalsha", b"script")
 _CONSTANT: Final = (b"ping", b"echo", b"info", b"unwatch")
 _KEYSPACE: Final = (b"keys", b"scan", b"flushdb", b"flushall", b"blpop")
@@ -68,7 +68,7 @@ class Work:
 
 
 @dataclass(frozen=True, slots=True)
-class _Step:
+class _Call:
     """A command or script as a function of one key."""
 
     run: Callable[[Context], Reply]
@@ -117,7 +117,7 @@ class Session:
             raise Error("NOAUTH Authentication required.")
         if name not in _ARITIES:
             check(argv)
-        elif len(argv) != _ARITIES[name] and not 0 < -_ARITIES[name] <= len(argv):
+        elif not fits_arity(argv, _ARITIES[name]):
             raise wrong_arity(name)
         if name == b"quit":
             self.has_quit = True
@@ -126,12 +126,13 @@ class Session:
             return self._in_transaction(name, argv, self._queued)
         if name in _ARITIES and name not in _SCRIPTING:
             return self._control(name, argv[1:])
-        step = self._step(argv)
-        if len(step.keys) > 1 and name not in _SCRIPTING:
-            for key in step.keys:
-                lock_name(self._database, key)
-            return self._work(name, partial(run_each, name, [self._alone(self._step([name, k])) for k in step.keys]))
-        return self._work(name, self._alone(step), step.keys[0] if len(step.keys) == 1 else None)
+        call = self._call(argv)
+        if len(call.keys) > 1 and name not in _SCRIPTING:
+            for key in call.keys:
+                lock_name(self._database, key)  # One invalid key refuses the command before any key is changed.
+            runs = [self._alone(self._call([name, key])) for key in call.keys]
+            return self._work(name, partial(run_each, name, runs))
+        return self._work(name, self._alone(call), call.keys[0] if len(call.keys) == 1 else None)
 
     def _control(self, name: bytes, arguments: list[bytes]) -> Reply | Work:
         """Handle a command that is not a function of a key."""
@@ -165,49 +166,51 @@ class Session:
 
     def _work(self, name: bytes, run: Callable[[Caller], Awaitable[Reply]], key: bytes | None = None) -> Work:
         assert self.caller is not None, "only an authenticated client has work"
-        key = prefix_of(self._database).encode() + key if key else None
+        key = database_prefix(self._database).encode() + key if key else None
         return Work(name.upper().decode(), self.caller.heard(), run, key)
 
-    def _step(self, argv: list[bytes]) -> _Step:
+    def _call(self, argv: list[bytes]) -> _Call:
         assert self.caller is not None, "only an authenticated client has work"
         name = argv[0].lower()
         if name in _SCRIPTING:
-            call = self._scripts.prepare(self.caller.tenant, argv)
-            if call.parsed:
-                self.pacer.spend(call.parsed)
-            return _Step(call.run, call.keys, call.argv, call.parsed, is_script=True)
+            script = self._scripts.prepare(self.caller.tenant, argv)
+            if script.parsed:
+                self.pacer.spend(script.parsed)
+            return _Call(script.run, script.keys, script.argv, script.parsed, is_script=True)
         if name in _CONSTANT:
-            return _Step(lambda _: _constant(name, argv[1:]))
+            return _Call(lambda _: _constant(name, argv[1:]))
         command = check(argv)
-        return _Step(lambda context: context.call(argv), command.keys_of(argv), argv[2:], is_read=not command.writes)
+        return _Call(lambda context: context.call(argv), command.keys_of(argv), argv[2:], is_read=not command.writes)
 
-    def _alone(self, step: _Step) -> Callable[[Caller], Awaitable[Reply]]:
-        """Return a function that runs a step outside a transaction, in the database that is selected now."""
+    def _alone(self, call: _Call) -> Callable[[Caller], Awaitable[Reply]]:
+        """Return a function that runs a call outside a transaction, in the database that is selected now."""
         database, protocol = self._database, self.protocol
 
         def program(key: Key) -> Reply:
-            return _reply_of(step, Context(key, database, protocol))
+            return _reply_of(call, Context(key, database, protocol))
 
-        if step.is_script:
-            return partial(self._run_scripts, program, [step])
-        return lambda caller: self._operations.keys.run(caller, program, step.guesses, is_read=step.is_read)
+        if call.is_script:
+            return partial(self._run_scripts, program, [call])
+        return lambda caller: self._operations.keys.run(caller, program, call.guesses, is_read=call.is_read)
 
-    async def _run_scripts(self, program: Callable[[Key], T], steps: list[_Step], caller: Caller) -> T:
+    async def _run_scripts(self, program: Callable[[Key], T], calls: list[_Call], caller: Caller) -> T:
         """Run the program of a script or a transaction within the tenant's budget."""
-        pacer, total = self.pacer, -FREE_STEPS
+        pacer = self.pacer
+        total = -FREE_STEPS  # Steps count toward the budget only once this is positive.
 
         def counted(key: Key) -> T:
             nonlocal total
             try:
                 return program(key)
             finally:
-                taken = key.steps + len(steps)
+                taken = key.steps + len(calls)
                 total += taken
                 if total > 0:
                     pacer.spend(min(taken, total))
 
         await pacer.wait(caller)
-        guesses, parsed = [guess for step in steps for guess in step.guesses], sum(step.parsed for step in steps)
+        guesses = [guess for call in calls for guess in call.guesses]
+        parsed = sum(call.parsed for call in calls)
         reply = await self._operations.keys.run(caller, counted, guesses, parsed=parsed)
         if total > 0:
             pacer.spend(-min(total, PRIORITY_STEPS_MAX))  # The rate limit bounds short scripts that it has admitted.
@@ -221,12 +224,12 @@ class Session:
 
     def _hello(self, arguments: list[bytes]) -> Reply:
         try:
-            protocol, options = integer(arguments[0]) if arguments else self.protocol, arguments[1:]
+            protocol = integer(arguments[0]) if arguments else self.protocol
         except Error:
             raise Error("ERR Protocol version is not an integer or out of range") from None
         if protocol not in (2, 3):
             raise Error("NOPROTO unsupported protocol version")
-        password, at = None, 0
+        options, password, at = arguments[1:], None, 0
         while at < len(options):
             option, values = options[at].lower(), options[at + 1 : at + 3]
             if option == b"auth" and len(values) == 2:
@@ -235,7 +238,7 @@ class Session:
                 _check_client([option, values[0]])
                 at += 2
             else:
-                raise Refused(f"ERR Syntax error in HELLO option '{options[at][:128].decode(errors='replace')}'")
+                raise Refused(f"ERR Syntax error in HELLO option '{shown(options[at])}'")
         if password is not None:
             self._authenticate(password)
         if self.caller is None:
@@ -287,10 +290,10 @@ class Session:
         return Status(b"QUEUED")
 
     async def _execute(self, queued: list[list[bytes]], watched: tuple[str, KeyState] | None, caller: Caller) -> Reply:
-        steps = []
+        calls = []
         for argv in queued:
             await self.pacer.wait(caller)
-            steps.append(self._step(argv))
+            calls.append(self._call(argv))
 
         def program(key: Key) -> tuple[Reply, int]:
             context = Context(key, self._database, self.protocol)
@@ -299,20 +302,20 @@ class Session:
                 if not key.is_unchanged_since(watched[1]):
                     return NIL_ARRAY, self._database
             replies = []
-            for step in steps:
-                replies.append(_reply_of(step, context))
+            for call in calls:
+                replies.append(_reply_of(call, context))
                 if key.steps > RUN_STEPS_MAX:
                     raise Refused(f"ERR the scripts of a transaction must take at most {RUN_STEPS_MAX} steps")
             return replies, context.database
 
-        reply, self._database = await self._run_scripts(program, steps, caller)
+        reply, self._database = await self._run_scripts(program, calls, caller)
         return reply
 
 
-def _reply_of(step: _Step, context: Context) -> Reply:
-    """Run a step. An ordinary error becomes its reply, so that earlier writes are kept, as in Redis."""
+def _reply_of(call: _Call, context: Context) -> Reply:
+    """Run a call. An ordinary error becomes its reply, so that earlier writes are kept, as in Redis."""
     try:
-        return step.run(context)
+        return call.run(context)
     except Error as error:
         return error_reply(error)
 
@@ -326,15 +329,16 @@ def _constant(name: bytes, arguments: list[bytes]) -> Reply:
         return Verbatim(b"\r\n".join(sections))
     if len(arguments) > 1:
         raise wrong_arity(name)
-    return arguments[0] if arguments else OK if name == b"unwatch" else Status(b"PONG")
+    if name == b"unwatch":
+        return OK
+    return arguments[0] if arguments else Status(b"PONG")
 
 
 def _check_client(arguments: list[bytes]) -> None:
     """Check ``CLIENT SETNAME`` and ``CLIENT SETINFO``, whose values are not kept."""
     action = arguments[0].lower()
     if action not in (b"setname", b"setinfo"):
-        shown = arguments[0][:128].decode(errors="replace")
-        raise Refused(f"ERR unknown subcommand '{shown}'. CLIENT supports only SETNAME and SETINFO.")
+        raise Refused(f"ERR unknown subcommand '{shown(arguments[0])}'. CLIENT supports only SETNAME and SETINFO.")
     if len(arguments) != (2 if action == b"setname" else 3):
         raise wrong_arity(b"client|" + action)
     if action == b"setname" and not _CLIENT_NAME.fullmatch(arguments[1]):

@@ -110,6 +110,8 @@ async def test_connection_commands(dial, node):
         "PING a": "a",
         "PING a b": "-ERR wrong number of arguments for 'ping' command",
         "ECHO a": "a",
+        "EVAL return": "-ERR wrong number of arguments for 'eval' command",
+        "SCRIPT": "-ERR wrong number of arguments for 'script' command",
         "HELLO 4": "-NOPROTO unsupported protocol version",
         "HELLO 3 AUTH a": "-ERR Syntax error in HELLO option 'AUTH'",
         "SELECT 16": "-ERR DB index is out of range",
