@@ -37,7 +37,7 @@ def main() -> int:
     results: dict[str, Result] = {}
     with ThreadPoolExecutor(arguments.jobs) as pool, Progress(console=Console(stderr=True), transient=True) as progress:
         files = sorted({file for each in mutants for file in _files(each)})
-        checks = [pool.submit(trouble_without_mutant, file, long) for file, long in files]
+        checks = [pool.submit(trouble_without_mutant, file) for file in files]
         troubles = [found for found in _ended(progress, "tests without a mutant", checks) if found]
         if not troubles:
             runs = [pool.submit(catch, each, every=arguments.every) for each in mutants]
@@ -68,10 +68,10 @@ def _arguments() -> argparse.Namespace:
     return parser.parse_args()
 
 
-def _files(each: Mutant) -> Iterator[tuple[str, bool]]:
+def _files(each: Mutant) -> Iterator[str]:
     for catcher in each.caught_by:
         if isinstance(catcher, Selection):
-            yield from ((file, catcher.long) for file in catcher.files)
+            yield from catcher.files
 
 
 def _ended(progress: Progress, what: str, futures: Sequence[Future[T]]) -> Iterator[T]:

@@ -23,7 +23,7 @@ _RATE_TOKENS = Selection(("tests/router/admission/test_rate_tokens.py",))
 _THROTTLED = Selection(("tests/sdk/core/test_throttled.py",))
 _RATE_LIMITER = Selection(("tests/router/admission/test_rate_limiter.py",))
 _DISPATCH = Selection(("tests/router/dispatch/test_group_overload.py",))
-_LOOKS = Selection(("tests/shard/machine/test_rows_looked_at.py",), long=True)
+_LOOKS = Selection(("tests/shard/machine/test_rows_looked_at.py",))
 _PRIORITY = Selection(("tests/protocol/test_priority.py",))
 
 

@@ -28,6 +28,8 @@ class Verdict(msgspec.Struct):
     failed: str
     why: str
     mistakes: list[str]
+    collected: int = 0
+    """The number of tests in a selection, including those that did not run."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -56,6 +58,8 @@ def catch(mutant: Mutant, *, every: bool = False) -> Result:
     survived: list[str] = []
     for catcher in mutant.caught_by:
         verdict = _run(catcher, mutant.name)
+        if isinstance(catcher, Selection) and not verdict.failed and verdict.ran < verdict.collected:
+            verdict = _run_long_tests(catcher, mutant.name, verdict)
         after = f"{verdict.ran} {'tests' if isinstance(catcher, Selection) else 'seeds'}"
         if verdict.failed:
             catches.append(Catch(verdict.failed, after, verdict.why))
@@ -66,18 +70,29 @@ def catch(mutant: Mutant, *, every: bool = False) -> Result:
     return Result(mutant, tuple(catches), tuple(survived), time.monotonic() - began)
 
 
-def trouble_without_mutant(file: str, long: bool = False) -> str:
-    """Return an error message if the file has no tests or fails without a mutant, and an empty string otherwise."""
-    verdict = _run(Selection((file,), long=long), "")
+def trouble_without_mutant(file: str) -> str:
+    """Return an error message if the file has no tests or a fast test fails without a mutant, or an empty string."""
+    verdict = _run(Selection((file,)), "")
     if verdict.failed or verdict.mistakes or verdict.why:
         return f"{file} fails without any mutant: {verdict.failed or verdict.why or verdict.mistakes[0]}"
-    return "" if verdict.ran else f"{file} has no tests"
+    return "" if verdict.collected else f"{file} has no tests"
 
 
-def _run(catcher: Catcher, name: str) -> Verdict:
+def _run_long_tests(selection: Selection, name: str, fast: Verdict) -> Verdict:
+    """Run the long tests after the fast ones. A failure counts only if that test passes without the mutant."""
+    long = _run(selection, name, "long and not soak")
+    failed, why = long.failed, long.why or fast.why
+    if failed:
+        control = _run(Selection(selection.tests), "", "long and not soak", only=failed)
+        if control.failed or control.mistakes or not control.ran:
+            failed, why = "", f"{failed} does not pass without the mutant either"
+    return Verdict(fast.ran + long.ran, failed, why, fast.mistakes + long.mistakes, fast.collected)
+
+
+def _run(catcher: Catcher, name: str, marks: str = "not long", only: str = "") -> Verdict:
     with tempfile.TemporaryDirectory() as folder:
         file = Path(folder) / "verdict"
-        command, environment = _command(catcher, name, file)
+        command, environment = _command(catcher, name, marks, only, file)
         try:
             done = subprocess.run(
                 command, cwd=ROOT, env=environment, capture_output=True, text=True, timeout=RUN_S_MAX, check=False
@@ -90,7 +105,7 @@ def _run(catcher: Catcher, name: str) -> Verdict:
         return msgspec.json.decode(file.read_bytes(), type=Verdict)
 
 
-def _command(catcher: Catcher, name: str, verdict: Path) -> tuple[list[str], dict[str, str]]:
+def _command(catcher: Catcher, name: str, marks: str, only: str, verdict: Path) -> tuple[list[str], dict[str, str]]:
     # What an outer pytest has set would be taken for settings of the inner one.
     environment = {key: value for key, value in os.environ.items() if not key.startswith("PYTEST_")}
     if not isinstance(catcher, Selection):
@@ -98,7 +113,7 @@ def _command(catcher: Catcher, name: str, verdict: Path) -> tuple[list[str], dic
         return [sys.executable, "-m", "tests.mutants.searching", name, *seeds, str(verdict)], environment
     command = [
         sys.executable, "-m", "pytest", "-q", "-p", "tests.mutants.plugin", "-p", "no:cacheprovider",
-        f"--timeout={TEST_S_MAX}", "-m", "not soak" if catcher.long else "not long", f"--mutant={name}",
+        f"--timeout={TEST_S_MAX}", "-m", marks, f"--only-test={only}", f"--mutant={name}",
         f"--verdict={verdict}", *(["--mutant-children"] if catcher.children else []), *catcher.tests,
     ]  # fmt: skip
     return command, environment

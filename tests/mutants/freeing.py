@@ -11,7 +11,7 @@ from holdfast_shard.machine.rows import Hold, Lease, Session, Waiter
 from .mutant import Mutant, Promise, Selection, patch
 
 _REPLICAS = Selection(("tests/shard/machine/test_replicas.py",))
-_MODEL = Selection(("tests/shard/machine/test_model.py",), long=True)
+_MODEL = Selection(("tests/shard/machine/test_model.py",))
 _LOST = Selection(("tests/shard/machine/test_locks.py::test_session_losses_are_listed_until_acknowledged",))
 _RELEASED = Selection(("tests/system/released/test_logs.py",))
 

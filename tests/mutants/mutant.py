@@ -50,13 +50,12 @@ class Promise(enum.StrEnum):
 class Selection:
     """Test files, folders or node ids, which run in this order in a separate process.
 
-    With ``children``, the mutant is also injected into every process that the tests start. With ``long``, the tests
-    that are marked ``long`` run too, unless they are marked ``soak``.
+    With ``children``, the mutant is also injected into every process that the tests start. The tests that are marked
+    ``long`` run only if the fast ones do not catch the mutant, and those that are marked ``soak`` never run.
     """
 
     tests: tuple[str, ...]
     children: bool = False
-    long: bool = False
 
     @property
     def files(self) -> tuple[str, ...]:

@@ -27,6 +27,7 @@ _MISTAKES = (TypeError, AttributeError, NameError, ImportError)
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--mutant", default="", help="seed this bug before the first test")
     parser.addoption("--mutant-children", action="store_true", help="and in every process that a test starts")
+    parser.addoption("--only-test", default="", help="run only the test with this node id")
     parser.addoption("--verdict", type=Path, required=True, help="write here, as JSON, what happened")
 
 
@@ -46,13 +47,17 @@ class _Judge:
         self._children = children
         self._verdict = verdict
         self._monkeypatch = pytest.MonkeyPatch()
-        self._ran = 0
+        self._collected = self._ran = 0
         self._failed = self._why = ""
         self._mistakes: list[str] = []
 
+    def pytest_itemcollected(self) -> None:
+        self._collected += 1
+
     def pytest_collection_modifyitems(self, config: pytest.Config, items: list[pytest.Item]) -> None:
-        kept = [item for item in items if not item.get_closest_marker("seeds_bugs")]
-        config.hook.pytest_deselected(items=[item for item in items if item.get_closest_marker("seeds_bugs")])
+        only = config.getoption("--only-test")
+        kept = [item for item in items if not item.get_closest_marker("seeds_bugs") and only in ("", item.nodeid)]
+        config.hook.pytest_deselected(items=[item for item in items if item not in kept])
         items[:] = kept
 
     def pytest_collection_finish(self) -> None:
@@ -85,7 +90,7 @@ class _Judge:
     def pytest_sessionfinish(self) -> None:
         self._monkeypatch.undo()
         found = {"ran": self._ran, "failed": self._failed, "why": self._why, "mistakes": self._mistakes}
-        self._verdict.write_text(json.dumps(found))
+        self._verdict.write_text(json.dumps({**found, "collected": self._collected}))
 
 
 def _all_of(error: BaseException | None) -> Iterator[BaseException]:

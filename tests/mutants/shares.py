@@ -9,7 +9,7 @@ from holdfast_shard.node.quotas import UsageReporter
 from .mutant import Mutant, Promise, Selection, Simulation, patch
 
 _SHARES = Selection(("tests/shard/machine/test_quota_shares.py",))
-_PROCESSES = Selection(("tests/system/integration/test_quotas.py",), children=True, long=True)
+_PROCESSES = Selection(("tests/system/integration/test_quotas.py",), children=True)
 
 _NOTE = QuotaShares._note
 _MOVE = quota_shares._move

@@ -54,7 +54,7 @@ async def _reports_success_without_writing(self: Procedure, *_: object) -> Any:
 
 
 def _mutant(name: str, breaks: Promise, apply: Apply, test: str) -> Mutant:
-    caught_by = Selection((f"tests/simulation/{test if '::' in test else f'test_keys.py::{test}'}",), long=True)
+    caught_by = Selection((f"tests/simulation/{test if '::' in test else f'test_keys.py::{test}'}",))
     return Mutant(f"simulated keys: {name}", breaks, apply, (caught_by,))
 
 

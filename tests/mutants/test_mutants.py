@@ -42,6 +42,7 @@ def test_table_of_guards_in_the_docs_names_existing_mutants() -> None:
     assert set(names) <= {each.name for each in MUTANTS}
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("name", SAMPLE)
 def test_sampled_mutant_is_caught(name: str) -> None:
     result = catch(mutant(name))
@@ -74,6 +75,17 @@ def test_uncaught_mutant_is_reported_as_survivor(tmp_path: Path, body: str) -> N
     assert result.catches == ()
     assert any("AttributeError" in what for what in result.survived) == (body != "pass")
     assert "SURVIVED" in markdown([result])
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(("check", "is_caught"), [("not pytestconfig.getoption('--mutant')", True), ("False", False)])
+def test_long_test_catches_a_mutant_only_if_it_passes_without_it(tmp_path: Path, check: str, is_caught: bool) -> None:
+    file = tmp_path / "test_long.py"
+    file.write_text(f"import pytest\n@pytest.mark.long\ndef test_long(pytestconfig):\n    assert {check}\n")
+    assert trouble_without_mutant(str(file)) == ""
+    result = catch(Mutant(MUTANTS[0].name, Promise.KEPT, MUTANTS[0].apply, (Selection((str(file),)),)))
+    assert bool(result.catches) == is_caught, result.survived
+    assert any("without the mutant" in what for what in result.survived) != is_caught
 
 
 def test_report_table_escapes_pipes_in_test_names() -> None:

@@ -9,7 +9,7 @@ from . import coordination, delegated, entries, locks
 PATCHES = {**entries.MUTANTS, **locks.MUTANTS, **delegated.MUTANTS, **coordination.MUTANTS}
 """The patch of each mutant, by name. Apply a patch before creating the machine."""
 
-_MODEL = Selection(("tests/shard/machine/test_model.py",), long=True)
+_MODEL = Selection(("tests/shard/machine/test_model.py",))
 _CASES = Selection(
     (
         "tests/shard/machine/test_locks.py",
