@@ -175,7 +175,7 @@ api: .venv/installed  ## Test the HTTP API with requests generated from its Open
 	$(PYTEST) -m long tests/system/contract
 
 coverage: .venv/installed  ## Check that the tests cover 95 % of the branches of the state machines and the Raft engine
-	$(BIN)/python -m coverage run -m pytest -m 'not long' --timeout=300 tests/shard/raft tests/fuzz
+	$(BIN)/python -m coverage run -m pytest -m 'not soak' --timeout=300 tests/shard/raft tests/fuzz
 	$(BIN)/python -m coverage run --append -m pytest -m 'not soak' --timeout=300 tests/shard/machine
 	$(BIN)/python -m coverage report
 	$(BIN)/python -m tests.support.branches

@@ -71,6 +71,7 @@ def test_memory_of_a_process_is_reported_gone_only_after_an_exec():
         os.close(pidfd)
 
 
+@pytest.mark.long
 def test_restarted_program_gets_its_lock_without_waiting(agent, name):
     with holder(agent, name, 600, RESTART) as process:
         process.stdin.close()

@@ -83,6 +83,7 @@ def test_process_keeps_its_locks_when_its_key_file_is_replaced(service, agent, k
     assert (lost.name, lost.token, lost.reason) == (*broken, Reason.FORCED)
 
 
+@pytest.mark.long
 def test_open_connection_moves_to_the_new_key_in_its_file(service, agent, key_file, other, name):
     client, key = agent.client(key=""), new_key(service)
     key_file.write_text(key)
@@ -96,6 +97,7 @@ def test_revoked_key_is_reported_as_unauthenticated(service, agent, key_file, na
         client.acquire(name)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("text", ["", "{wrong}"])
 def test_process_can_release_on_a_new_connection_while_its_key_file_is_invalid(agent, key_file, other, name, text):
     token, _ = agent.client("process", key="").acquire(name)
@@ -106,6 +108,7 @@ def test_process_can_release_on_a_new_connection_while_its_key_file_is_invalid(a
         agent.client("another process", key="").acquire(name)
 
 
+@pytest.mark.long
 def test_lock_acquired_with_an_older_api_key_can_be_released_after_the_newer_key_is_revoked(
     service, agent, key_file, other, name
 ):

@@ -98,6 +98,7 @@ def test_agent_in_container_detects_exit_of_outside_process(service: LocalCluste
         container.kill()
 
 
+@pytest.mark.long
 def test_stopped_process_keeps_its_lock(agent: RunningAgent, name: str) -> None:
     client = agent.client()
     with holder(agent, name, ttl_ms=400) as process:
@@ -205,6 +206,7 @@ def test_process_exit_during_reload_is_detected(agent_that_reloads: RunningAgent
         assert client.acquire(name, wait_ms=LONG_MS)[0]
 
 
+@pytest.mark.long
 def test_agent_keeps_running_if_asked_to_reload_into_a_broken_version(
     service: LocalCluster, tmp_path: Path, name: str
 ) -> None:

@@ -347,7 +347,7 @@ SOAK = (pytest.mark.long, pytest.mark.soak, pytest.mark.timeout(3600))
 
 @pytest.mark.parametrize(
     "seeds",
-    [range(4), pytest.param(range(4, 24), marks=pytest.mark.long), pytest.param(range(24, 2_000), marks=SOAK)],
+    [range(1), pytest.param(range(1, 24), marks=pytest.mark.long), pytest.param(range(24, 2_000), marks=SOAK)],
     ids=str,
 )
 def test_at_most_one_process_relies_on_a_lock(seeds: range) -> None:

@@ -160,6 +160,7 @@ def test_release_by_stale_id_does_not_affect_new_holder(client, operator):
             client.release(lock_id)
 
 
+@pytest.mark.long
 def test_lock_delay_stays_in_effect_after_the_agent_closes_its_idle_connection(service, operator, tmp_path):
     program = tmp_path / "impatient"
     program.write_text(
@@ -455,10 +456,12 @@ def output_of(agent: RunningAgent, program: str) -> str:
     return done.stdout.strip()
 
 
+@pytest.mark.long
 def test_a_call_interrupted_at_any_moment_leaves_nothing_held(shared: RunningAgent) -> None:
     assert output_of(shared, INTERRUPTED.replace("WHERE", "pass")) == "[]"
 
 
+@pytest.mark.long
 def test_a_signal_handler_may_use_locks_in_the_middle_of_a_call(shared: RunningAgent) -> None:
     program = """
 import random, signal
@@ -483,6 +486,7 @@ print("done")
     assert output_of(shared, program) == "done"
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("error", ["TimeoutError", "holdfast.Unavailable"])
 def test_exception_from_signal_handler_ends_wait(shared: RunningAgent, error: str) -> None:
     """This also holds if the exception looks like a connection error or an agent error."""
@@ -641,6 +645,7 @@ def test_close_in_another_thread_ends_the_block_with_lock_lost(shared):
         assert lost.wait(LOST_S)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("call", ["work()", "multiprocessing.get_context('fork').Process(target=work).start()"])
 def test_release_by_id_frees_an_unrenewed_lock_after_its_program_exited(shared, operator, call):
     program = f"""
@@ -672,6 +677,7 @@ os.wait()
 """
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("has_agent", [False, True])
 def test_loss_in_a_child_is_reported_to_listeners_from_before_the_fork(shared, service, has_agent):
     environment = {**shared.environment, "HOLDFAST_URL": url_of(shared) if has_agent else service.url}
@@ -692,6 +698,7 @@ holdfast.sync.connect().release(lock_id)
 """
 
 
+@pytest.mark.long
 def test_exit_frees_an_unrenewed_lock_whose_holder_did_not_notice_a_release_by_id(shared, operator):
     subprocess.run([sys.executable, "-c", RELEASED_BEFORE_THE_EXIT], env=shared.environment, check=True)
     with operator.lock("handed on", wait=LOST_S):
@@ -710,6 +717,7 @@ locks = [asyncio.run(acquire(renew)) for renew in (True, False)]
 """
 
 
+@pytest.mark.long
 def test_process_exit_counts_as_a_normal_release_and_not_as_a_lost_lock(shared):
     done = subprocess.run(
         [sys.executable, "-c", EXITS_WITH_LISTENERS], env=shared.environment, capture_output=True, text=True, check=True

@@ -102,6 +102,7 @@ def _both_searches_agree(data: st.DataObject) -> None:
     assert (fault_in(deepcopy(grants), reads, CAPACITY) == "") == possible
 
 
+@pytest.mark.long
 @settings(max_examples=300, deadline=None)
 @given(st.data())
 def test_linearizability_check_agrees_with_reference_search(data: st.DataObject) -> None:

@@ -69,6 +69,7 @@ async def test_signal_after_command_exits_does_not_interrupt_cleanup(guardian: G
     await asyncio.sleep(0.01)
 
 
+@pytest.mark.long
 async def test_command_that_ignores_sigterm_is_killed_after_grace_period(guardian: Guardian, tmp_path: Path) -> None:
     ready = tmp_path / "ready"
     script = f"trap '' TERM; touch {ready}; while :; do sleep 0.02; done"
@@ -143,6 +144,7 @@ def test_command_resumes_after_ctrl_z_only_if_the_may_resume_callback_allows_it(
         terminal.expect(f"code {code}")
 
 
+@pytest.mark.long
 def test_command_is_killed_when_its_runner_is_killed(tmp_path: Path) -> None:
     pid_file = tmp_path / "pid"
     script = f"echo $$ > {pid_file}.part; mv {pid_file}.part {pid_file}; sleep 60"
@@ -160,6 +162,7 @@ async def test_signal_received_before_start_is_forwarded_to_command(guardian: Gu
     assert await foreground.run() == 128 + signal.SIGTERM
 
 
+@pytest.mark.long
 async def test_rapidly_suspended_and_resumed_command_exits_normally(guardian: Guardian) -> None:
     foreground = Foreground(["sleep", "0.3"], {}, guardian)
     running = asyncio.ensure_future(foreground.run())

@@ -14,6 +14,7 @@ from hypothesis import strategies as st
 from tests.fuzz.seeds import seeds, vectors
 from tests.fuzz.targets import TARGETS
 from tests.support.optional import module, needs
+from tests.support.sampling import mostly_long
 
 ROOT = Path(__file__).parents[2]
 SEEDS = seeds()
@@ -42,6 +43,7 @@ def test_fuzz_target_handles_valid_examples(name: str) -> None:
         TARGETS[name](example)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("name", list(TARGETS))
 @settings(max_examples=20, deadline=None)
 @given(data=st.data())
@@ -56,7 +58,7 @@ def test_fuzz_target_handles_random_and_mutated_input(name: str, data: st.DataOb
 
 @pytest.mark.skipif(sys.platform != "linux", reason="elsewhere the limit is not kept")
 @pytest.mark.parametrize("name", list(TARGETS))
-@pytest.mark.parametrize("what", list(HOSTILE))
+@pytest.mark.parametrize("what", mostly_long(list(HOSTILE)))
 def test_oversized_length_field_causes_no_large_allocation(name: str, what: str) -> None:
     """A large allocation raises ``MemoryError`` under the limit. Tracing the allocations would take much longer."""
     good = SEEDS.get(name, EXAMPLES)[0]

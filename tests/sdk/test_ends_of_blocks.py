@@ -29,6 +29,7 @@ def dependency(lock):
 """
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("end", ["next(blocks.pop(), None)", "blocks.append(blocks); del blocks; gc.collect()"])
 async def test_generator_that_ends_in_another_holders_thread_releases_only_its_own_permit(
     service: Service, end: str
@@ -93,6 +94,7 @@ until(lambda: not tokens())
     assert await output_at(service.url, PROLOGUE + program) == "1"
 
 
+@pytest.mark.long
 async def test_lock_entered_manually_and_then_discarded_stays_held_until_its_thread_ends(service: Service) -> None:
     program = """
 def work():
@@ -106,6 +108,7 @@ until(lambda: not any("work" in thread.name for thread in threading.enumerate())
     assert await output_at(service.url, PROLOGUE + program) == "1"
 
 
+@pytest.mark.long
 async def test_lock_of_an_interrupted_exit_stack_is_released_when_both_are_dropped(service: Service) -> None:
     program = """
 def limit(frame, event, argument):
@@ -138,6 +141,7 @@ except holdfast.NotHeld:
     assert await output_at(service.url, PROLOGUE + program) == "True True"
 
 
+@pytest.mark.long
 async def test_forked_child_leaving_recipe_block_does_not_release_parents_lock(service: Service) -> None:
     program = """
 with client.lock_all(["a"]):

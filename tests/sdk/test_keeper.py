@@ -79,6 +79,7 @@ print(sum(isinstance(each, blocking.BlockingCall) for each in gc.get_objects()) 
     assert await output_at(service.url, program) == "True"
 
 
+@pytest.mark.long
 async def test_timer_of_a_lazy_release_is_cleared_before_the_release_is_written(service: Service) -> None:
     program = f"""{WITHOUT_TIMERS}
 cycles()
@@ -91,6 +92,7 @@ print(*timers)
     assert await output_at(service.url, program) == "inf"
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("system", SYSTEMS)
 async def test_loss_is_reported_after_calls_have_ended_in_any_way(service: Service, system: str) -> None:
     skip_unless_available(system)

@@ -203,6 +203,7 @@ async def test_objects_created_by_a_client_keep_it_connected_when_it_is_no_longe
         await forget(kept, service)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("in_cycle", [False, True])
 async def test_lock_stays_held_for_its_task_after_object_and_client_were_dropped(
     service: Service, other: holdfast.Client, in_cycle: bool

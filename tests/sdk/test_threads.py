@@ -13,6 +13,7 @@ from holdfast.protocol.messages import Msg
 from holdfast.protocol.stream import pack
 from tests.sdk.programs import output_at
 from tests.sdk.service import KEY, Service
+from tests.support.sampling import mostly_long
 
 
 async def test_closed_client_raises_client_closed_in_multithreaded_program(service: Service) -> None:
@@ -32,6 +33,7 @@ except holdfast.ClientClosed:
     assert await output_at(service.url, program) == "closed"
 
 
+@pytest.mark.long
 async def test_client_preserves_signal_mask_of_program(service: Service) -> None:
     program = """
 import signal
@@ -50,6 +52,7 @@ print(undone)
     assert await output_at(service.url, program) == "0"
 
 
+@pytest.mark.long
 async def test_client_under_gevent_renews_lock_and_leaves_signals_unblocked(service: Service) -> None:
     pytest.importorskip("gevent")
     program = """
@@ -67,6 +70,7 @@ with holdfast.sync.connect() as client, client.lock("a", ttl=0.5) as lock:
     assert await output_at(service.url, program) == "True set()"
 
 
+@pytest.mark.long
 async def test_acquire_interrupted_just_after_grant_leaves_nothing_held(service: Service) -> None:
     """The acquire is the client's first and last call, so no background thread exists yet to release the lock."""
     program = """
@@ -114,6 +118,7 @@ print(len(os.listdir("/proc/self/fd")) - len(before))
     assert await output_at(service.url, program) == "0"
 
 
+@pytest.mark.long
 async def test_call_that_completes_during_handover_to_another_thread_returns(service: Service) -> None:
     """The connecting thread completes the call just after the main thread has decided to wait for it."""
     program = """
@@ -138,6 +143,7 @@ with client:
     assert await output_at(service.url, program) == "True"
 
 
+@pytest.mark.long
 async def test_interrupted_close_still_closes_client(service: Service) -> None:
     program = """
 import signal, threading, time, traceback
@@ -169,6 +175,7 @@ print(threading.active_count())
     assert await output_at(service.url, program) == "1"
 
 
+@pytest.mark.long
 async def test_lost_event_of_a_lock_is_set_even_while_another_callback_blocks(service: Service) -> None:
     program = """
 import threading
@@ -187,6 +194,7 @@ with holdfast.sync.connect() as client, holdfast.sync.connect() as operator:
     assert await output_at(service.url, program) == "True"
 
 
+@pytest.mark.long
 async def test_watch_of_parent_raises_client_closed_in_forked_child(service: Service) -> None:
     program = """
 import os
@@ -206,6 +214,7 @@ client.close()
     assert await output_at(service.url, program) == "0"
 
 
+@pytest.mark.long
 async def test_invalid_welcome_message_is_reported_as_the_cause_of_the_failure_to_connect(service: Service) -> None:
     async def greet(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         writer.write(pack(Msg.WELCOME, 0, 1, b"?"))
@@ -226,6 +235,7 @@ except holdfast.Unavailable as error:
         assert "invalid message" in await output_at(service.url, program)
 
 
+@pytest.mark.long
 async def test_locks_are_reported_lost_when_an_exception_interrupts_a_call_in_another_thread(service: Service) -> None:
     """An exception is raised in the middle of the client's own code, as asynchronous thread timeouts do."""
     program = """
@@ -265,6 +275,7 @@ with holdfast.sync.connect() as client:
     assert (await output_at(service.url, program)).split("\n") == ["limited", "False True True", "lost", "True False"]
 
 
+@pytest.mark.long
 async def test_late_release_after_client_restart_does_not_release_newer_grant(service: Service) -> None:
     """Another thread has acquired the lock through the same object in the meantime."""
     program = """
@@ -303,6 +314,7 @@ with holdfast.sync.connect() as client:
     assert (await output_at(service.url, program)).split("\n") == ["lost", "True True", "True"] * 2
 
 
+@pytest.mark.long
 async def test_interruption_at_start_of_block_exit_leaves_nothing_held(service: Service) -> None:
     program = """
 import sys, time
@@ -330,6 +342,7 @@ print(operator.get("a").held)
     assert (await output_at(service.url, program)).split("\n") == ["interrupted", "False"]
 
 
+@pytest.mark.long
 async def test_short_lease_is_renewed_while_signal_handler_blocks_reading_thread(service: Service) -> None:
     program = """
 import signal, time
@@ -350,6 +363,7 @@ with holdfast.sync.connect() as client, holdfast.sync.connect() as other, other.
     assert await output_at(service.url, program) == "False {True}"
 
 
+@pytest.mark.long
 async def test_calls_proceed_while_log_handler_is_locked(service: Service) -> None:
     """This happens when a signal handler calls the client while the program is writing a log record."""
     program = """
@@ -381,7 +395,7 @@ context = billiard.context.ForkContext()
 }
 
 
-@pytest.mark.parametrize("children", CHILDREN.values(), ids=CHILDREN)
+@pytest.mark.parametrize("children", mostly_long(CHILDREN.values()), ids=CHILDREN)
 async def test_child_process_releases_its_locks_on_exit(service: Service, children: str) -> None:
     program = f"""{children}
 import asyncio
@@ -408,6 +422,7 @@ with holdfast.sync.connect() as client:
     assert await output_at(service.url, program) == "False False"
 
 
+@pytest.mark.long
 async def test_threads_of_a_child_process_keep_their_locks_until_they_end(service: Service) -> None:
     program = """
 import multiprocessing, threading, time
@@ -432,6 +447,7 @@ child.join()
     assert await output_at(service.url, program) == "True"
 
 
+@pytest.mark.long
 async def test_event_loop_in_daemon_thread_releases_locks_on_exit(service: Service) -> None:
     program = """
 import asyncio, threading
@@ -474,6 +490,7 @@ with holdfast.sync.connect() as client, holdfast.sync.connect() as other:
     assert await output_at(service.url, program) == "False\nTrue True"
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("error", ["TimeoutError", "ValueError"])
 async def test_exception_from_signal_handler_cancels_waiting_acquire(service: Service, error: str) -> None:
     program = f"""

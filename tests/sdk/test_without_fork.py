@@ -19,6 +19,7 @@ with holdfast.testing.SyncSimulation(), holdfast.sync.connect() as client, clien
     assert await output_at(service.url, AS_ON_WINDOWS + program) == "True"
 
 
+@pytest.mark.long
 async def test_asyncio_client_holds_locks_and_recipes_without_unix_features(service: Service) -> None:
     program = """
 import holdfast
@@ -34,6 +35,7 @@ asyncio.run(main())
     assert await output_at(service.url, AS_ON_WINDOWS + program) == "True"
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("agent", ["", "holdfast+unix:///nonexistent/agent.sock,"], ids=["router", "agent and router"])
 async def test_sync_client_holds_locks_and_reports_losses_without_unix_features(service: Service, agent: str) -> None:
     program = """
@@ -51,6 +53,7 @@ until(lambda: not any(thread.name == "holdfast" for thread in threading.enumerat
     assert (await output_at(agent + service.url, UNTIL + AS_ON_WINDOWS + program)).split() == ["True", "True"]
 
 
+@pytest.mark.long
 async def test_url_with_only_an_agent_is_rejected_on_systems_without_unix_sockets() -> None:
     program = """
 import holdfast.sync

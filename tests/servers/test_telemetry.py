@@ -57,6 +57,7 @@ def test_error_for_an_invalid_telemetry_setting_explains_the_fix(name, value, cu
     assert "secret" not in str(caught.value)
 
 
+@pytest.mark.long
 def test_exporter_is_not_imported_unless_configured():
     program = (
         "import sys, holdfast_shard.__main__; assert 'opentelemetry' not in sys.modules\n"
@@ -65,6 +66,7 @@ def test_exporter_is_not_imported_unless_configured():
     subprocess.run([sys.executable, "-c", program], check=True, timeout=60)
 
 
+@pytest.mark.long
 def test_malformed_otlp_header_is_not_logged(monkeypatch):
     monkeypatch.setenv("OTEL_EXPORTER_OTLP_HEADERS", "Authorization: Bearer secret")
     program = (

@@ -15,6 +15,7 @@ def _check(*faults: Fault, level: int = NEWEST) -> None:
     assert run(plan).violation == ""
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("level", [OLDEST, NEWEST])
 def test_cluster_recovers_from_a_power_failure_after_every_node_has_moved(level: int) -> None:
     moves = (Fault(1.0 + 1.5 * node, "move_node", node) for node in range(3))

@@ -91,6 +91,7 @@ def test_attached_session_is_notified_of_every_broken_lock() -> None:
     _check(_plan(owner, thief, seconds=7.0), "session kept by Attach", "lost from an attached session")
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("fault", "level"),
     [("kill_leader", 1), ("terminate_node", 2), ("transfer", 3), ("power_all", 4), ("isolate_leader", NEWEST)],
@@ -117,10 +118,12 @@ def _check_outage(outage: Outage, level: int = NEWEST) -> None:
     _check(plan, "lock group down" if outage.group else "meta group down")
 
 
+@pytest.mark.long
 def test_dead_group_hurts_neither_callers_nor_sessions_of_a_healthy_group() -> None:
     _check_outage(Outage(1, ways=("sdk", "http-session", "old-http-session")))
 
 
+@pytest.mark.long
 def test_holders_move_to_restarted_routers_while_the_meta_group_is_down() -> None:
     _check_outage(Outage(0, ways=("sdk", "http")))
 

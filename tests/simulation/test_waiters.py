@@ -107,6 +107,7 @@ def test_waiter_gets_the_lock_after_the_connection_from_router_to_leader_is_rese
     assert scene.passes_on()
 
 
+@pytest.mark.long
 @seeds
 def test_waiter_with_the_oldest_sdk_version_gets_the_lock_after_a_connection_reset(
     scene: Scene, monkeypatch: pytest.MonkeyPatch
@@ -150,6 +151,7 @@ def test_waiter_gets_lock_after_router_resumes_reading(scene: Scene) -> None:
     assert scene.passes_on()
 
 
+@pytest.mark.long
 @seeds
 def test_waiter_asks_for_its_status_at_most_once_a_second_when_the_router_keeps_stalling(
     scene: Scene, monkeypatch: pytest.MonkeyPatch
@@ -178,6 +180,7 @@ def test_waiter_asks_for_its_status_at_most_once_a_second_when_the_router_keeps_
     assert 1 <= len(asked) <= scene.world.now - began + 1
 
 
+@pytest.mark.long
 @seeds
 def test_waiter_gets_lock_after_client_resumes_reading(scene: Scene) -> None:
     with scene.not_read(scene.run.routers[1].host, scene.machines[1].host):
@@ -187,6 +190,7 @@ def test_waiter_gets_lock_after_client_resumes_reading(scene: Scene) -> None:
     assert scene.passes_on()
 
 
+@pytest.mark.long
 @seeds
 def test_waiter_gets_the_lock_when_the_table_of_event_routes_is_full(
     scene: Scene, monkeypatch: pytest.MonkeyPatch
@@ -206,6 +210,7 @@ def test_waiter_gets_the_lock_when_the_table_of_event_routes_is_full(
     assert scene.passes_on()
 
 
+@pytest.mark.long
 @seeds
 def test_waiter_gets_the_lock_after_a_late_duplicate_arrives_through_its_old_router(scene: Scene) -> None:
     """The node receives the request through the client's new router first, and through the old router afterwards."""

@@ -90,6 +90,7 @@ async def by_administration(service: Service) -> None:
         assert [lock async for lock in client.locks(prefix="none/")] == []
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("way", [by_stream, by_sdk, by_http, by_grpc, by_administration])
 async def test_listing_that_finds_nothing_is_still_charged_for_the_slots_it_scanned(
     service: Service, way: Callable[[Service], Awaitable[None]]

@@ -118,6 +118,7 @@ def test_new_senders_share_one_reserve_of_priority_operations(router: Router) ->
     assert 10_000 < sum(sender.applied for sender in senders) < 16_000
 
 
+@pytest.mark.long
 def test_renewals_of_flooding_sender_are_not_delayed(router: Router) -> None:
     flooders = [Sender(router, [NO_LEASE] * 20, FAILED, name="agent") for _ in range(20)]
     router.run(2, *flooders)

@@ -12,6 +12,7 @@ from holdfast_router.admission.rate_tokens import AHEAD_S, IDLE_S, WAITING_MAX, 
 from tests.router.admission.bucket_model import Server
 from tests.router.admission.clock import Clock
 from tests.router.admission.quotas import quotas
+from tests.support.sampling import mostly_long
 
 LIMIT = quotas(1000, 2000)
 
@@ -71,7 +72,7 @@ def test_first_batch_waits_for_redis_and_later_batches_use_cached_tokens(server:
     assert router.woken == before
 
 
-@pytest.mark.parametrize("seed", range(10))
+@pytest.mark.parametrize("seed", mostly_long(range(10)))
 def test_three_routers_together_admit_exactly_the_shared_rate(server: Server, seed: int) -> None:
     rng = Random(seed)
     routers = [Router(server) for _ in range(3)]

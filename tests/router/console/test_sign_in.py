@@ -62,6 +62,7 @@ def test_revoking_key_ends_its_sign_in_immediately(served: Served, visitor: Visi
     assert (answer.status_code, answer.json()["detail"]) == (401, "this API key was revoked")
 
 
+@pytest.mark.long
 def test_sign_in_survives_router_restart(served: Served, visitor: Visitor) -> None:
     """Routers store no sign-in state, so a restarted router is equivalent to any other router."""
     visitor.sign_in(served.shop)

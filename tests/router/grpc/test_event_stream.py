@@ -68,6 +68,7 @@ async def test_prefix_watch_works_and_invalid_watch_gets_error_response(
         assert response.status_code == 401
 
 
+@pytest.mark.long
 async def test_watches_can_be_opened_and_dropped_repeatedly(service: LocalCluster, sdk: holdfast.Client) -> None:
     """The router must close each watch when its client disconnects, or the tenant would reach its watch limit."""
     for _ in range(20):

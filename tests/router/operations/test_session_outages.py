@@ -633,6 +633,7 @@ async def test_retry_that_sees_fewer_groups_does_not_take_the_others_for_later_o
         await retried.keep()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("owners", "serving"), [((1, 2, 3), 3), ((1, 2, 4, 5), 2)])
 def test_new_session_skips_the_groups_after_one_without_slots(owners, serving):
     core = SimpleNamespace(all_groups=lambda: [SimpleNamespace(number=number) for number in owners])

@@ -13,6 +13,7 @@ from holdfast.protocol.frames import Event
 from holdfast.protocol.limits import CLIENT_IDLE_MS
 from holdfast.protocol.messages import Refusal
 from tests.sdk.world import Lock, Peer, Session, World
+from tests.support.sampling import mostly_long
 
 NAMES = [f"name-{n}" for n in range(6)]
 REFUSALS = [
@@ -148,7 +149,7 @@ class Schedule:
             lock.give_up()
 
 
-@pytest.mark.parametrize("block", range(10))
+@pytest.mark.parametrize("block", mostly_long(range(10)))
 def test_random_schedules_keep_invariants_and_leak_nothing(block: int) -> None:
     for seed in range(block * 4, block * 4 + 4):
         try:

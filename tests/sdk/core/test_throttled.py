@@ -16,6 +16,7 @@ from holdfast.protocol.frames import PRIORITY, Kind, Options
 from holdfast.protocol.messages import Refusal
 from tests.sdk.service import name_in
 from tests.sdk.world import Lock, Peer, Promise, World, held
+from tests.support.sampling import mostly_long
 
 A, B, C = name_in(1, "a"), name_in(1, "b"), name_in(1, "c")
 
@@ -315,7 +316,7 @@ def test_batch_that_may_have_been_applied_is_never_reported_as_throttled(world: 
     assert world.counts()["held"] == 0
 
 
-@pytest.mark.parametrize("seed", range(30))
+@pytest.mark.parametrize("seed", mostly_long(range(30), fast=4))
 def test_random_rejections_and_disconnects_keep_invariants(seed: int) -> None:
     rng = Random(seed)
     world = World(seed=seed)

@@ -17,6 +17,7 @@ from holdfast.cluster import LocalCluster
 from holdfast.testing import Tenant, fresh_tenant
 from tests.agent.conftest import RunningAgent
 from tests.support.polling import wait_until
+from tests.support.sampling import mostly_long
 from tests.system.integration.running import HOLDFAST
 
 from .programs import python
@@ -49,7 +50,7 @@ print(claim.acquire().name)
 """
 
 
-@pytest.mark.parametrize("title", PROGRAMS)
+@pytest.mark.parametrize("title", mostly_long(PROGRAMS, fast=2))
 def test_example_in_recipes_guide_prints_documented_output(
     title: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -61,6 +62,7 @@ def test_example_in_recipes_guide_prints_documented_output(
     assert output.decode().splitlines() == re.findall(r"print\(.*\)  # (.*)", PROGRAMS[title])
 
 
+@pytest.mark.long
 def test_ctrl_c_during_acquire_leaves_nothing_held_or_queued() -> None:
     with holdfast.sync.connect() as client, client.lock("b"), python(INTERRUPTED) as process:
         assert process.stdin is not None
@@ -74,6 +76,7 @@ def test_ctrl_c_during_acquire_leaves_nothing_held_or_queued() -> None:
         assert process.wait(30) == 0
 
 
+@pytest.mark.long
 def test_ctrl_c_cancels_waiting_claim_in_every_group(holdfast_tenant: Tenant, holdfast_cluster: LocalCluster) -> None:
     async def waiters() -> int:
         async with holdfast.admin.connect(holdfast_tenant.url, holdfast_tenant.api_key) as admin:

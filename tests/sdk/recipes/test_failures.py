@@ -40,6 +40,7 @@ async def use(lock: holdfast.Lock, *, for_ever: bool = False) -> None:
             await asyncio.Event().wait()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("contended", [False, True])
 async def test_cancellation_at_any_step_leaves_nothing_held(
     sim: Simulation, other: Client, lock: holdfast.Lock, contended: bool

@@ -14,6 +14,7 @@ import pytest
 
 import holdfast.sync
 from tests.support.polling import wait_until
+from tests.support.sampling import mostly_long
 
 from .programs import python
 
@@ -109,7 +110,7 @@ QUIET = {
 }
 
 
-@pytest.mark.parametrize("kind", QUIET)
+@pytest.mark.parametrize("kind", mostly_long(QUIET))
 def test_leader_without_busy_threads_resigns_on_sigterm(kind: str) -> None:
     with leader(QUIET[kind]) as process, holdfast.sync.connect() as client:
         if "raise_signal" not in QUIET[kind]:
@@ -194,7 +195,7 @@ FINITE = {
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, pytest.param(signal.SIGINT, marks=pytest.mark.long)])
-@pytest.mark.parametrize("kind", FINITE)
+@pytest.mark.parametrize("kind", mostly_long(FINITE))
 def test_interrupted_leader_resigns_after_its_threads_have_finished(kind: str, number: int) -> None:
     with leader(FINITE[kind]) as process:
         assert steps_under_successor(process, number) == 0
@@ -287,6 +288,7 @@ def test_leader_whose_work_never_ends_dies_before_its_lease_ends(kind: str) -> N
         assert process.returncode == 143
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("holds", ['election("e", ttl=600).campaign()', 'lock("e", ttl=600)'])
 def test_exit_handlers_release_nothing_while_a_daemon_thread_works(holds: str) -> None:
     source = f"""
@@ -344,6 +346,7 @@ def test_program_that_swallows_system_exit_ends_after_the_grace_period() -> None
         assert process.wait(30) == 143
 
 
+@pytest.mark.long
 def test_sigterm_kills_forked_children_without_affecting_parent() -> None:
     source = """
         import multiprocessing
@@ -362,6 +365,7 @@ def test_sigterm_kills_forked_children_without_affecting_parent() -> None:
     assert output_of(source) == ["-15"] * 10 + ["1", "True"]
 
 
+@pytest.mark.long
 def test_forked_child_that_campaigns_resigns_on_sigterm() -> None:
     source = """
         campaign = holdfast.sync.connect().election("e", ttl=600).campaign()
@@ -375,6 +379,7 @@ def test_forked_child_that_campaigns_resigns_on_sigterm() -> None:
         assert client.election("e").leader() is None
 
 
+@pytest.mark.long
 def test_sigterm_handler_installed_after_campaign_disables_exit_deadline() -> None:
     source = """
         holdfast._transport.exit_handlers.SIGTERM_GRACE_S = 0

@@ -14,6 +14,7 @@ import holdfast
 import holdfast.sync
 from holdfast import Client
 from holdfast.testing import Simulation, SyncSimulation
+from tests.support.sampling import mostly_long
 
 from .wire import Wire
 
@@ -52,7 +53,7 @@ def test_hourly_timer_that_is_early_or_late_runs_each_hour_once(zone: str | None
     assert windows(*calls) == [window for hour in hours for window in (hour, None)]
 
 
-@pytest.mark.parametrize("time", ["00:00", "01:30", "02:30", "23:59"])
+@pytest.mark.parametrize("time", mostly_long(["02:30", "00:00", "01:30", "23:59"]))
 @pytest.mark.parametrize(
     ("zone", "change"),
     [
@@ -121,7 +122,7 @@ def test_week_with_an_offset_of_four_days_begins_on_monday() -> None:
 
 
 @pytest.mark.parametrize("retry", [False, True])
-@pytest.mark.parametrize("time", ["00:00", "01:30", "09:00", "21:00"])
+@pytest.mark.parametrize("time", mostly_long(["00:00", "01:30", "09:00", "21:00"]))
 @pytest.mark.parametrize("zone", ["Europe/Berlin", "America/New_York", "UTC"])
 def test_hosts_with_and_without_the_time_zone_run_a_job_once_a_day(zone: str, time: str, retry: bool) -> None:
     old = {"every": DAY, "retry": retry}

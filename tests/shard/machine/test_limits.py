@@ -136,6 +136,7 @@ def test_holders_per_lock_are_limited(one: Client) -> None:
     assert one.shared("a").status == Status.OK
 
 
+@pytest.mark.long
 def test_locks_per_session_are_limited(one: Client, two: Client) -> None:
     lease = one.open(A, ttl=600_000)
     two.acquire("held")

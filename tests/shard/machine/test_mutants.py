@@ -12,6 +12,8 @@ from tests.shard.machine.comparison import TRACES, agree, drawn
 from tests.shard.machine.lockstep import World
 from tests.shard.machine.traces import coordinating_trace, trace
 
+pytestmark = pytest.mark.long
+
 LIKELY = {
     "snapshot_without_what_is_over": 573,
     "mark_written_after_its_change": 130,

@@ -13,6 +13,7 @@ from holdfast.protocol.frames import GONE, QuotaShare
 from holdfast.protocol.levels import HARDENED, NEWEST
 from holdfast.protocol.tenants import Quotas
 from holdfast_shard.machine.quota_shares import QuotaShares, Report, ShareRow, Usage, even_split, max_min_fair
+from tests.support.sampling import mostly_long
 
 TENANT = 1
 HELD = 0
@@ -152,7 +153,7 @@ def move(world: World) -> None:
         world.restart()
 
 
-@pytest.mark.parametrize("seed", range(20))
+@pytest.mark.parametrize("seed", mostly_long(range(20), fast=4))
 def test_random_operations_never_exceed_the_total_quota(seed: int) -> None:
     rng = Random(seed)
     world = World(rng, rng.choice([1, 7, 10, 100]), tuple(range(1, rng.choice([2, 3, 5]))))
@@ -166,7 +167,7 @@ def test_random_operations_never_exceed_the_total_quota(seed: int) -> None:
     assert sum(row.version for row in world.meta.export()) >= version
 
 
-@pytest.mark.parametrize("seed", range(20))
+@pytest.mark.parametrize("seed", mostly_long(range(20), fast=3))
 def test_lowering_the_total_quota_revokes_nothing_but_blocks_grants_until_usage_fits(seed: int) -> None:
     rng = Random(seed)
     world = World(rng, 20, (1, 2, 3))
@@ -189,7 +190,7 @@ def test_lowering_the_total_quota_revokes_nothing_but_blocks_grants_until_usage_
 
 
 @pytest.mark.parametrize("total", [1, 2, 10, 11, 1000])
-@pytest.mark.parametrize("groups", [1, 2, 3, 16])
+@pytest.mark.parametrize("groups", mostly_long([1, 2, 3, 16], fast=3))
 def test_one_group_can_use_the_whole_quota(total: int, groups: int) -> None:
     world = World(Random(1), total, tuple(range(1, groups + 1)), lossy=0.0)
     last = world.numbers[-1]
@@ -204,7 +205,7 @@ def test_one_group_can_use_the_whole_quota(total: int, groups: int) -> None:
     world.check()
 
 
-@pytest.mark.parametrize("seed", range(10))
+@pytest.mark.parametrize("seed", mostly_long(range(10)))
 def test_whole_quota_moves_between_groups_as_demand_moves(seed: int) -> None:
     rng = Random(seed)
     world = World(rng, 10, (1, 2, 3, 4), lossy=0.0)

@@ -20,6 +20,7 @@ from holdfast_shard.machine import LockMachine, NewerRelease, build_entry
 from holdfast_shard.machine.snapshot_writer import CHUNK_BYTES
 from tests.shard.machine import invariants
 from tests.shard.machine.driver import GENESIS, Client, Cluster, Op, frame, section
+from tests.support.sampling import mostly_long
 
 NAMES = [f"n{n}" for n in range(6)] + ["{tag}x", "{tag}y"]
 
@@ -121,7 +122,7 @@ def test_snapshot_taken_during_apply_restores_identical_replica(seed: int, cut: 
     "seeds",
     [range(4), pytest.param(range(4, 100), marks=(pytest.mark.long, pytest.mark.soak, pytest.mark.timeout(3600)))],
 )
-@pytest.mark.parametrize("freed_max", [1, 2, 3, 1000])
+@pytest.mark.parametrize("freed_max", mostly_long([1, 2, 3, 1000]))
 def test_row_invariants_hold_after_every_log_entry(
     freed_max: int, seeds: range, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -328,6 +329,7 @@ def test_clock_continues_across_terms() -> None:
     assert cluster.machine.clock_ms == 5700
 
 
+@pytest.mark.long
 def test_large_slot_and_large_client_are_written_to_a_snapshot_in_bounded_chunks() -> None:
     """All names with the same hash tag share a slot, so one slot can be larger than the largest allowed chunk."""
     cluster = Cluster()

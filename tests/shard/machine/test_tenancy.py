@@ -37,6 +37,7 @@ from holdfast_shard.machine import build_entry
 from holdfast_shard.machine.quota_shares import Report, Usage
 from tests.shard.machine.driver import Op, frame, section
 from tests.shard.machine.meta_driver import OWNER, QUOTAS, RULER, Meta, create, new
+from tests.support.sampling import mostly_long
 from tests.support.tenants import meta_of, tenant_of
 
 
@@ -371,7 +372,7 @@ def _random_action(rng: random.Random) -> Action:
     return rng.choice(actions)
 
 
-@pytest.mark.parametrize("seed", range(20))
+@pytest.mark.parametrize("seed", mostly_long(range(20), fast=4))
 def test_random_changes_keep_indexes_consistent_and_restored_replica_identical(seed: int) -> None:
     rng = random.Random(seed)
     meta, other = Meta(), Meta()

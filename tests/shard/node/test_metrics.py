@@ -66,6 +66,7 @@ def total(pages: list[Page], name: str) -> float:
     return sum(page[f"holdfast_group_{name}", "1"] for page in pages)
 
 
+@pytest.mark.long
 async def test_metrics_of_remaining_nodes_show_leader_shutdown(tmp_path: Path) -> None:
     addresses, formation = formed(tmp_path, 3)
     with running(tmp_path, 3, *LOCAL, "--keep-leaders") as nodes:

@@ -128,6 +128,7 @@ async def test_node_is_ready_only_while_it_has_a_leader_and_has_caught_up(cluste
     assert "no leader" in await until_readiness(503)
 
 
+@pytest.mark.long
 async def test_replacement_for_lost_disk_catches_up(cluster: Cluster) -> None:
     caller = await cluster.leader()
     client = (await operate(caller, REGISTER)).tokens[0]
@@ -262,6 +263,7 @@ async def test_invalid_group_request_is_rejected_without_closing_connection(clus
     assert (await operate(caller, REGISTER)).statuses == bytes([Status.OK])
 
 
+@pytest.mark.long
 def test_startup_failures_report_cause_and_exit_code(cluster: Cluster, tmp_path: Path) -> None:
     directory = cluster.root / "node-1"
     in_use = run("node", "--data", str(directory))
@@ -318,6 +320,7 @@ def test_unwritable_directory_exits_with_disk_error_code(tmp_path: Path) -> None
     assert (failed.returncode, "Traceback" in failed.stderr) == (4, False), failed.stderr
 
 
+@pytest.mark.long
 def test_node_with_corrupt_journal_refuses_to_start(cluster: Cluster) -> None:
     cluster.nodes.pop(1).stop()
     (journal,) = sorted((cluster.root / "node-1").glob("journal-*"))[:1]
@@ -328,6 +331,7 @@ def test_node_with_corrupt_journal_refuses_to_start(cluster: Cluster) -> None:
     assert (damaged.returncode, "damaged" in damaged.stderr) == (3, True)
 
 
+@pytest.mark.long
 async def test_idle_node_writes_sync_record_and_keeps_leadership(cluster: Cluster) -> None:
     for group in (0, 1):
         caller = await until_leads(cluster.formation, cluster.addresses, group)
@@ -421,6 +425,7 @@ async def test_client_returning_to_earlier_router_receives_each_event_once(two: 
     assert [event.kind for event in decode_events(body)] == [EventKind.GRANTED]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("number", [1, 2])
 async def test_node_returning_to_original_address_announces_it_again(two: Cluster, number: int) -> None:
     (elsewhere,) = free_addresses(1)
@@ -435,6 +440,7 @@ async def test_node_returning_to_original_address_announces_it_again(two: Cluste
     assert (await until_meta(two, number, elsewhere)).version == 4, "repeating an address must not add a version"
 
 
+@pytest.mark.long
 async def test_advertised_address_is_announced_without_resolving_it(two: Cluster) -> None:
     port = int(free_addresses(1)[0].rpartition(":")[2])
     restart(two, 1, "--plaintext", "--listen", f"0.0.0.0:{port}", "--advertise", f"node-1.example:{port}")

@@ -105,6 +105,7 @@ def test_replica_with_shorter_log_is_not_elected() -> None:
     assert cluster.elect() is ahead
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", range(10))
 def test_replica_with_apply_backlog_lets_another_win_election(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     cluster = Cluster(3, seed=seed)

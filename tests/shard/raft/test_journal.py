@@ -213,6 +213,7 @@ def test_crash_at_any_point_loses_no_synced_record_and_invents_none(seed: int, s
     Schedule(seed).run(steps)
 
 
+@pytest.mark.long
 @pytest.mark.seeds_bugs
 @pytest.mark.parametrize("name", BUGS)
 def test_random_schedules_detect_seeded_journal_bug(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -571,6 +572,7 @@ def test_sync_record_makes_corruption_of_previous_record_detectable() -> None:
         Journal.open(disk)
 
 
+@pytest.mark.long
 def test_payload_full_of_fake_headers_does_not_stall_recovery() -> None:
     """Computing a CRC for every fake header could take hours for the data that a single client can write."""
     data = b"\x01" * 3 + b"HFR\0" * (1 << 20)

@@ -9,6 +9,7 @@ import pytest
 from holdfast_shard.raft.log import Durability
 from holdfast_shard.raft.replication import Follower
 from tests.shard.raft.schedules import Schedule
+from tests.support.sampling import mostly_long
 
 SEEDS = 20
 LONG_SEEDS = 2000
@@ -31,17 +32,17 @@ def reached_by(seed: int) -> tuple[int, int, int, int]:
     )
 
 
-@pytest.mark.parametrize("seed", range(SEEDS))
+@pytest.mark.parametrize("seed", mostly_long(range(SEEDS), fast=15))
 def test_three_nodes_stay_consistent_under_random_faults(seed: int) -> None:
     reached_by(seed)
 
 
-@pytest.mark.parametrize("seed", range(10_000, 10_000 + SEEDS // 4))
+@pytest.mark.parametrize("seed", mostly_long(range(10_000, 10_000 + SEEDS // 4)))
 def test_five_nodes_stay_consistent_under_random_faults(seed: int) -> None:
     Schedule(seed, size=5).run(120)
 
 
-@pytest.mark.parametrize("seed", range(20_000, 20_000 + SEEDS // 4))
+@pytest.mark.parametrize("seed", mostly_long(range(20_000, 20_000 + SEEDS // 4)))
 def test_overlapping_groups_stay_consistent_under_random_faults(seed: int) -> None:
     Schedule(seed, groups={1: [1, 2, 3], 2: [2, 3, 4], 3: [1, 3, 4], 4: [4]}).run(120)
 

@@ -183,6 +183,7 @@ def _serial(cluster: LocalCluster, trust: ssl.SSLContext) -> str:
         return str(shown["serialNumber"])
 
 
+@pytest.mark.long
 async def test_certificate_reload_keeps_existing_connections(tmp_path: Path) -> None:
     with SteadyCluster(tmp_path, shape=Shape(3, 1, 3), tls=True) as cluster:
         assert cluster.authority is not None
@@ -287,6 +288,7 @@ def test_http_requires_client_certificate_when_client_ca_is_set(secured: LocalCl
         deployment.stop()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("name", "cluster", "words"),
     [("router", "", "use node.pem"), ("node", "other", "Hostname mismatch"), ("node", "", "holdfast node token")],

@@ -143,6 +143,7 @@ def test_warning_is_printed_as_one_line(settings: dict[str, str], name: str) -> 
     assert (done.returncode, done.stderr) == (0, "holdfast: Holdfast has no variable HOLDFAST_TLL\n")
 
 
+@pytest.mark.long
 def test_ctrl_c_during_startup_prints_no_error(tmp_path: Path) -> None:
     (tmp_path / "rich.py").write_text("raise KeyboardInterrupt")
     path = os.pathsep.join([str(tmp_path), os.environ.get("PYTHONPATH", "")])
@@ -165,6 +166,7 @@ async def test_command_is_killed_before_next_holder_acquires_lock(
         process.kill()
 
 
+@pytest.mark.long
 def test_command_survives_router_restart(name: str, tmp_path: Path) -> None:
     """The connection is down for less than the TTL, so the command is not affected."""
     with LocalCluster(shape=Shape(1, 1, 1)) as cluster:
@@ -179,6 +181,7 @@ def test_command_survives_router_restart(name: str, tmp_path: Path) -> None:
             assert process.wait(20) == 5
 
 
+@pytest.mark.long
 def test_command_is_stopped_before_unrenewed_lease_expires(name: str, tmp_path: Path) -> None:
     with LocalCluster(shape=Shape(1, 1, 1)) as cluster:
         settings = {**os.environ, **cluster.environment}
@@ -305,6 +308,7 @@ def test_version_option_prints_version() -> None:
     assert (done.returncode, done.stdout) == (0, f"holdfast {sdk.__version__}\n")
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("package", "extra", "command"),
     [
@@ -331,6 +335,7 @@ PathFinder.find_spec = lambda name, *others: None if name == {package!r} else fi
     assert install_command(extra).split(" -m ")[-1] in done.stderr
 
 
+@pytest.mark.long
 async def test_non_ascii_output_is_escaped_on_ascii_terminal(
     settings: dict[str, str], name: str, client: sdk.Client
 ) -> None:
@@ -411,6 +416,7 @@ def test_bench_prints_consistent_json_results(replicated: dict[str, str], mode: 
     assert (report["nodes"], report["groups"]) == (3, 2)
 
 
+@pytest.mark.long
 def test_bench_prints_human_readable_results(settings: dict[str, str]) -> None:
     done = holdfast("bench", "--seconds", "0.3", "--concurrency", "4", environment=settings)
     assert done.returncode == 0, done.stderr

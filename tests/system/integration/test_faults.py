@@ -24,6 +24,7 @@ async def test_guarantees_hold_when_leaders_are_killed_and_restarted(cluster: Lo
     assert cluster.status().diverged() == []
 
 
+@pytest.mark.long
 async def test_leader_hands_over_on_sigterm_without_client_errors(cluster: LocalCluster) -> None:
     report = await run(cluster, term_leader, rounds=1, clients=32, names=100, pause_s=0.2)
     assert report.violations() == []

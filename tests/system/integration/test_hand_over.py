@@ -8,6 +8,7 @@ import pytest
 
 import holdfast.sync
 from holdfast.cluster import LocalCluster, Shape
+from tests.support.sampling import mostly_long
 
 THREADS = """
 import os, sys, holdfast.sync
@@ -43,7 +44,7 @@ def cluster():
         yield cluster
 
 
-@pytest.mark.parametrize("name", PROGRAMS)
+@pytest.mark.parametrize("name", mostly_long(PROGRAMS))
 def test_release_by_id_frees_the_lock_only_if_its_holder_exited_cleanly(cluster, name):
     program, is_handed_over = PROGRAMS[name]
     environment = {**os.environ, **cluster.environment}

@@ -34,11 +34,13 @@ def output_of(cluster: LocalCluster, program: str) -> str:
     return done.stdout.strip()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("where", ["pass", "signal.setitimer(signal.ITIMER_REAL, chance.uniform(0.0001, 0.002))"])
 def test_call_interrupted_at_any_point_leaks_no_lock(cluster: LocalCluster, where: str) -> None:
     assert output_of(cluster, INTERRUPTED.replace("WHERE", where)) == "[]"
 
 
+@pytest.mark.long
 def test_signal_handler_can_use_client_during_another_call(cluster: LocalCluster) -> None:
     program = """
 import random, signal
@@ -62,6 +64,7 @@ print("done")
     assert output_of(cluster, program) == "done"
 
 
+@pytest.mark.long
 def test_async_exception_in_worker_thread_leaks_no_lock(cluster: LocalCluster) -> None:
     """Dramatiq's time limits work this way: they raise at any instruction, and blocking signals does not stop them."""
     program = """
@@ -218,6 +221,7 @@ async def test_lock_object_shared_by_tasks_stays_exclusive_under_cancellation(cl
     assert together == 0
 
 
+@pytest.mark.long
 def test_client_works_while_monotonic_clock_is_frozen(cluster: LocalCluster) -> None:
     program = """
 import time
@@ -234,6 +238,7 @@ print("closed")
     assert output_of(cluster, program) == "closed"
 
 
+@pytest.mark.long
 def test_sys_exit_in_callback_does_not_affect_other_locks(cluster: LocalCluster) -> None:
     program = """
 import sys
@@ -284,6 +289,7 @@ asyncio.run(main())
         assert [info.name for info in client.list("aio/") if info.held] == ["aio/left"]
 
 
+@pytest.mark.long
 def test_lock_is_released_when_its_thread_has_ended_and_nothing_refers_to_it(cluster: LocalCluster) -> None:
     program = """
 import gc, threading, time, warnings
@@ -309,6 +315,7 @@ with holdfast.sync.connect() as client:
     assert output_of(cluster, program) == "['left/named', 'left/running']"
 
 
+@pytest.mark.long
 def test_program_exits_while_callback_is_blocked(cluster: LocalCluster) -> None:
     program = """
 import threading

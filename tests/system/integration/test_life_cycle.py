@@ -282,6 +282,7 @@ with holdfast.sync.connect() as other:
     assert await run(FORGETTING + program) == "3"
 
 
+@pytest.mark.long
 async def test_forgotten_admin_client_warns_and_disconnects(cluster: LocalCluster) -> None:
     def descriptors() -> int:
         gc.collect(1)

@@ -104,6 +104,7 @@ def said(caller: socket.socket) -> bytes | None:
         return b""
 
 
+@pytest.mark.long
 def test_server_at_file_limit_delays_or_rejects_connections_and_recovers(listener: Listener) -> None:
     listener.limit(3)
     with listener.calling() as (caller,):

@@ -75,6 +75,7 @@ SAID = [
 ]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("number", "said"), list(enumerate(SAID)))
 def test_sdk_guide_programs_print_expected_output(settings: dict[str, str], number: int, said: str) -> None:
     programs = blocks(SDK, "python")

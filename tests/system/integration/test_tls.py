@@ -84,6 +84,7 @@ async def test_lock_is_acquired_over_tls(service: Service) -> None:
             assert lock.token > first
 
 
+@pytest.mark.long
 def test_closed_tls_client_leaks_no_connection(service: Service) -> None:
     program = f"""
 import asyncio, ssl, holdfast
@@ -170,6 +171,7 @@ async def test_server_closing_during_handshake_causes_tls_error() -> None:
     assert "(if the router does not use TLS, the URL must start with holdfast://)" in told
 
 
+@pytest.mark.long
 async def test_non_tls_connections_do_not_block_tls_clients(service: Service) -> None:
     host, _, port = service.with_tls.rpartition(":")
     for garbage in (b"", b"GET / HTTP/1.1\r\n\r\n", os.urandom(1000)):

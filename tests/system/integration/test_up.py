@@ -21,6 +21,7 @@ from holdfast.protocol.installation import compile_command
 from tests.cli.processes import gone
 from tests.support.optional import needs
 from tests.support.polling import wait_until
+from tests.support.sampling import mostly_long
 
 from .running import HOLDFAST, Up, environment_in, holdfast
 
@@ -32,7 +33,7 @@ def up(tmp_path: Path) -> Iterator[Up]:
     up.close()
 
 
-@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM, signal.SIGHUP])
+@pytest.mark.parametrize("number", mostly_long([signal.SIGINT, signal.SIGTERM, signal.SIGHUP]))
 def test_signal_stops_servers_and_removes_temporary_files(up: Up, number: int) -> None:
     up.await_ready()
     servers, temporary = up.server_pids(), up.directory()
@@ -53,6 +54,7 @@ def test_kill_9_leaves_no_process(up: Up) -> None:
         wait_until(lambda pid=pid: gone(pid), "a server to end with what started it")  # type: ignore[misc]
 
 
+@pytest.mark.long
 def test_banner_has_operator_key_and_compile_command(up: Up) -> None:
     up.await_ready()
     assert f"export HOLDFAST_OPERATOR_KEY={up.credentials().operator_key}\n" in up.said()
@@ -68,6 +70,7 @@ def test_commands_in_another_terminal_find_cluster_without_settings(up: Up) -> N
     assert {group["group"] for group in status["nodes"][0]["groups"]} == {0, 1, 2}
 
 
+@pytest.mark.long
 def test_up_reports_dead_node_and_keeps_running(up: Up) -> None:
     up.await_ready()
     found = up.credentials()
@@ -91,6 +94,7 @@ def test_command_receives_settings_and_exit_code_is_passed_on(tmp_path: Path) ->
     assert [key[:3] for key in keys] == ["hf_"] * 2
 
 
+@pytest.mark.long
 def test_up_ignores_node_and_router_environment_variables(tmp_path: Path) -> None:
     others = {"HOLDFAST_NODE_LISTEN": "127.0.0.1:0", "HOLDFAST_ROUTER_TLS_CERT": "router.pem"}
     command = ["up", "--nodes", "1", "--listen", "127.0.0.1:0", "--", "true"]
@@ -118,6 +122,7 @@ def test_up_listens_on_ipv6(tmp_path: Path, options: list[str]) -> None:
     assert re.search(r"^\{.*\}\[::1\]:\d+\nrouter \[::1\]:\d+", done.stdout), done.stdout
 
 
+@pytest.mark.long
 def test_sigterm_stops_command_and_cluster(tmp_path: Path) -> None:
     pids = tmp_path / "pids"
     script = f"echo $$ $PPID > {pids}.part; mv {pids}.part {pids}; exec sleep 60"
@@ -129,6 +134,7 @@ def test_sigterm_stops_command_and_cluster(tmp_path: Path) -> None:
     assert gone(int(pids.read_text().split()[0]))
 
 
+@pytest.mark.long
 def test_up_exits_with_code_69_when_its_port_is_in_use(up: Up, tmp_path: Path) -> None:
     up.await_ready()
     listen = up.credentials().url.removeprefix("holdfast://")
@@ -167,6 +173,7 @@ def test_data_directory_is_reused_after_restart(tmp_path: Path) -> None:
         LocalCluster(data, shape=Shape(3, 2, 3)).start()
 
 
+@pytest.mark.long
 def test_data_directory_in_use_is_rejected(tmp_path: Path) -> None:
     data = tmp_path / "data"
     with LocalCluster(data, shape=Shape(1, 1, 1)), pytest.raises(ClusterError, match="node 1"):

@@ -27,6 +27,7 @@ async def work(cluster: LocalCluster, names: str) -> None:
                 await client.get(name)
 
 
+@pytest.mark.long
 async def test_usage_and_history_survive_restart_of_all_servers(tmp_path: Path) -> None:
     with LocalCluster(tmp_path, shape=Shape(1, 2, 1)) as cluster:
         await work(cluster, "abc")

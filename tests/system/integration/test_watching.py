@@ -6,11 +6,14 @@ import asyncio
 import secrets
 import signal
 
+import pytest
+
 import holdfast
 from holdfast.cluster import LocalCluster
 from tests.sdk.watching import until_shows
 
 
+@pytest.mark.long
 async def test_watch_survives_leader_failure_in_every_group() -> None:
     with LocalCluster() as cluster:
         async with (

@@ -84,6 +84,7 @@ def _say(address: tuple[str, int], data: bytes) -> None:
             pass  # refused, one way or the other
 
 
+@pytest.mark.long
 def test_logs_contain_no_secret_after_invalid_handshakes(tmp_path: Path) -> None:
     with LocalCluster(tmp_path, shape=Shape(1, 1, 1)) as cluster:
         formation = read_formation(cluster.formation)
@@ -162,6 +163,7 @@ def test_api_key_can_be_read_from_file(tmp_path: Path, monkeypatch: pytest.Monke
     assert key_of(None) == "hf_first"
 
 
+@pytest.mark.long
 @pytest.mark.skipif(sys.platform != "linux", reason="asks the kernel of Linux")
 def test_cli_disables_core_dumps_for_itself_but_not_for_child() -> None:
     ask = "import ctypes; print(ctypes.CDLL(None).prctl(3, 0, 0, 0, 0))"

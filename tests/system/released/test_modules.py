@@ -10,12 +10,13 @@ from pathlib import Path
 import pytest
 
 from holdfast._util.extensions import PURE_VARIABLE
+from tests.support.sampling import mostly_long
 
 MODULES = Path(__file__).with_name("modules.txt")
 """The list of all modules in the first release."""
 
 
-@pytest.mark.parametrize("pure", ["", "1"])
+@pytest.mark.parametrize("pure", mostly_long(["", "1"]))
 def test_every_module_of_the_first_release_can_be_imported(pure: str) -> None:
     program = """
 import importlib, sys

@@ -8,6 +8,8 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
 from holdfast.protocol.frames import Kind
 from tests.shard.machine.driver import Op, frame, section
 from tests.shard.node.processes import Caller, operate, run, until_leads
@@ -27,6 +29,7 @@ def newer_node(data: list[str]) -> subprocess.Popen[bytes]:
     return subprocess.Popen([sys.executable, "-c", NEWER, *data], env=environment, stdout=subprocess.DEVNULL)
 
 
+@pytest.mark.long
 async def test_node_stops_at_log_entry_from_newer_release(tmp_path: Path) -> None:
     (address,) = free_addresses(1)
     assert run("form", "--nodes", address, "--groups", "1", "--replicas", "1", "--out", str(tmp_path)).returncode == 0

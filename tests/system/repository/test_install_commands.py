@@ -64,7 +64,7 @@ def test_default_build_requires_only_setuptools() -> None:
 
 def planned(*arguments: str) -> str:
     """Return the commands that make would run in a fresh checkout."""
-    command = ["make", "--dry-run", "--always-make", *arguments]
+    command = ["make", "--dry-run", "--always-make", "PYTHON=python3", *arguments]  # skips the search for Python
     return subprocess.check_output(command, cwd=ROOT, env={"PATH": os.environ["PATH"]}, text=True)
 
 
