@@ -58,9 +58,9 @@ class _Log:
     lead_ms: float = float("-inf")
     """The largest lead of real time, scaled by the drift, over the group clock. The lead must not shrink."""
     neighbours: int = 0
-    """The number of locks that the other tenant holds."""
-    over: int = 0
-    """The number of holds that have ended but are not yet freed."""
+    """The number of the other tenant's holds that are not yet freed."""
+    over: frozenset[tuple[str, int | Place]] = frozenset()
+    """The holds and waiters that have ended but are not yet freed."""
     passed_over: int = 0
     """The number of entries that freed the other tenant's holds instead."""
     newest: LockMachine | None = None
@@ -328,15 +328,18 @@ class Logs:
         """Check that this tenant's ended holds are freed in turn, however many of the other tenant's are pending."""
         lock_table = machine._lock_table
         neighbour = lock_table.tenants.get(NEIGHBOUR)
-        before, log.neighbours = log.neighbours, neighbour.held if neighbour is not None else 0
-        rows = (row_of(machine, name) for name in self._tokens) if before else ()
-        over = sum(lock_table.is_over(hold) for lock in rows if lock is not None for hold in lock.holders)
+        before, log.neighbours = log.neighbours, neighbour.account.holding if neighbour is not None else 0
+        rows = [row for name in self._tokens if (row := row_of(machine, name)) is not None] if before else []
+        holds = {(row.name, hold.token) for row in rows for hold in row.holders if lock_table.is_over(hold)}
+        waiters = {(row.name, at) for row in rows for at, one in (row.queue or {}).items() if lock_table.is_void(one)}
+        over = frozenset(holds | waiters)
+        has_had_turn = not log.over <= over
         if NEIGHBOUR in lock_table.unfreed and (TENANT in lock_table.unfreed or lock_table.served == TENANT):
             self._world.count("state: tenants wait for each other")
-        if log.neighbours < before and over >= log.over > 0 and machine.level >= 2:
-            log.passed_over += 1
-        elif over < log.over or not over:
+        if has_had_turn or not holds:
             log.passed_over = 0
+        elif log.neighbours < before and log.over and machine.level >= 2:
+            log.passed_over += 1
         log.over = over
         if log.passed_over > PASSED_OVER_MAX:
             text = f"group {group}, entry {index}: {log.passed_over} entries have freed another tenant's locks only"
