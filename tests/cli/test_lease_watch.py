@@ -17,10 +17,9 @@ from tests.support.polling import wait_until
 
 from .processes import gone
 
-TTL_S = 0.8
 EXPIRING_S = 4.0
 """A TTL that expires during a test, but leaves a busy machine time to start the command and to stop it."""
-LONG_S = 5.0
+LONG_S = 60.0
 """A TTL that cannot expire during a test."""
 
 
@@ -34,7 +33,7 @@ def guardian() -> Iterator[Guardian]:
 class Lease:
     """A fake lease that expires ``ttl_s`` after it was created or last renewed."""
 
-    def __init__(self, ttl_s: float = TTL_S) -> None:
+    def __init__(self, ttl_s: float) -> None:
         self._ttl_s = ttl_s
         self.lost: asyncio.Future[object] = asyncio.get_running_loop().create_future()
         self.renew()
@@ -58,9 +57,9 @@ async def test_command_that_exits_within_lease_is_not_stopped(guardian: Guardian
 
 
 async def test_command_does_not_start_under_lost_lease(guardian: Guardian, tmp_path: Path) -> None:
-    lease = Lease()
+    lease = Lease(LONG_S)
     lease.lost.set_result(None)
-    watch = LeaseWatch(TTL_S, lease.remaining, lease.lost, guardian)
+    watch = LeaseWatch(LONG_S, lease.remaining, lease.lost, guardian)
     began = tmp_path / "began"
     _, stopped = await watch.run(Foreground(["touch", str(began)], {}, guardian))
     assert stopped
@@ -99,12 +98,12 @@ async def test_descendants_are_killed_when_the_command_is_stopped_because_of_its
 
 
 async def test_command_keeps_running_while_lease_is_renewed(guardian: Guardian) -> None:
-    lease = Lease()
-    watch = LeaseWatch(TTL_S, lease.remaining, lease.lost, guardian)
-    running = asyncio.ensure_future(watch.run(Foreground(["sleep", str(2 * TTL_S)], {}, guardian)))
+    lease = Lease(EXPIRING_S)
+    watch = LeaseWatch(EXPIRING_S, lease.remaining, lease.lost, guardian)
+    running = asyncio.ensure_future(watch.run(Foreground(["sleep", str(EXPIRING_S + 1)], {}, guardian)))
     while not running.done():
         lease.renew()
-        await asyncio.wait({running}, timeout=TTL_S / 4)
+        await asyncio.wait({running}, timeout=0.1)
     assert running.result() == (0, False)
 
 

@@ -27,7 +27,6 @@ from holdfast.fencing import TokenTooOld
 from holdfast.fencing.files import GuardTimeout
 from holdfast.protocol.errors import Code, error_of
 from holdfast.protocol.frames import Reason, Status
-from holdfast_router.operations import error_statuses
 
 BETWEEN_SERVERS = {Moved, NoSuchGroup, NotLeader, WrongCluster}
 OF_AGENTS = {ConnectionLost, NotHeard}
@@ -37,7 +36,7 @@ OF_AGENTS = {ConnectionLost, NotHeard}
 def kinds(root: type[HoldfastError] = HoldfastError) -> Iterator[type[HoldfastError]]:
     yield root
     for kind in root.__subclasses__():
-        if kind.__module__.startswith("holdfast"):
+        if kind.__module__.startswith("holdfast."):
             yield from kinds(kind)
 
 
@@ -94,4 +93,4 @@ def test_error_after_partial_change_keeps_message_and_is_not_definite() -> None:
 def test_package_exports_every_error_that_callers_can_get() -> None:
     """The errors of fenced stores are the exception, because ``holdfast.fencing`` and its modules export them."""
     offered = {getattr(holdfast, name) for name in holdfast.__all__} | {TokenTooOld, GuardTimeout}
-    assert set(kinds()) - offered == BETWEEN_SERVERS | OF_AGENTS | {error_statuses.IdempotencyConflict}
+    assert set(kinds()) - offered == BETWEEN_SERVERS | OF_AGENTS

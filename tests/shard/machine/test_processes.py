@@ -3,7 +3,16 @@
 import msgspec
 import pytest
 
-from holdfast.protocol.frames import PROCESS_SHIFT, SDK_HELD, EventKind, Kind, Options, PastHold, SessionPage
+from holdfast.protocol.frames import (
+    PROCESS_SHIFT,
+    SDK_HELD,
+    EventKind,
+    HolderView,
+    Kind,
+    Options,
+    PastHold,
+    SessionPage,
+)
 from holdfast.protocol.limits import PROCESSES_PER_CLIENT_MAX
 from holdfast.protocol.process_info import PACKED_BYTES_MAX
 from holdfast_shard.machine import callers
@@ -69,9 +78,9 @@ def test_oldest_process_number_is_forgotten_at_limit(one: Client) -> None:
 def test_delegated_range_names_no_process_until_it_is_settled(one: Client) -> None:
     acquire_as(one, "a", 5, b"first\t1\t", tokens=8)
     (listed,), _ = one.look(Kind.LIST).detail
-    token, *_, process = listed[3][0]
-    assert process == ""
-    one.op(Kind.SETTLE, "a", token=token + 1, lease=SDK_HELD, options=Options(change=WORKER.encode()))
+    holder = msgspec.convert(listed[3][0], HolderView)
+    assert holder.process == ""
+    one.op(Kind.SETTLE, "a", token=holder.token + 1, lease=SDK_HELD, options=Options(change=WORKER.encode()))
     assert process_of(one, "a") == WORKER
 
 
