@@ -13,6 +13,7 @@ from .mutant import Mutant, Promise, Selection, patch
 _REPLICAS = Selection(("tests/shard/machine/test_replicas.py",))
 _MODEL = Selection(("tests/shard/machine/test_model.py",))
 _LOST = Selection(("tests/shard/machine/test_locks.py::test_session_losses_are_listed_until_acknowledged",))
+_SIMULATED = Selection(("tests/simulation/test_turns.py",))
 _RELEASED = Selection(("tests/system/released/test_logs.py",))
 
 
@@ -37,7 +38,7 @@ class _KnowsNoneThatAreOver(LockTable):
 MUTANTS = (
     Mutant(
         "one queue for what is over of all tenants", Promise.IN_TURN, patch(LockTable, "over", _in_one_queue),
-        (_MODEL,),
+        (_MODEL, _SIMULATED),
     ),
     Mutant(
         "a rule of level 2 at level 1", Promise.ALIKE, patch(LockTable, "over", _by_tenant_at_every_level),

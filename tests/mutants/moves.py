@@ -4,7 +4,7 @@ from msgspec.structs import replace
 
 from holdfast.protocol import limits
 from holdfast.protocol.frames import Kind, Status, encode
-from holdfast_shard.machine import LockMachine
+from holdfast_shard.machine import LockMachine, moves
 from holdfast_shard.machine.backlog import Backlog
 from holdfast_shard.machine.claims import Claims
 from holdfast_shard.machine.dispatch import Dispatcher
@@ -139,6 +139,7 @@ MUTANTS = (
     _mutant("imported offers wake no claims", Promise.WORK, patch(Moves, "_serve_offers", _nothing)),
     _mutant("request ids do not move", Promise.ONCE, patch(Moves, "_requests", lambda *_: [])),
     _mutant("the floors of a restore do not move", Promise.GATE, patch(Moves, "_raise_floors", _nothing)),
+    _mutant("an old share undoes an export", Promise.COUNTED, patch(moves, "version_after_move", lambda _: 0)),
     _mutant("the marks' quota does not move", Promise.COUNTED, patch(Moves, "_shift_shares", _nothing)),
     _mutant("a closed group exports", Promise.ONE_HOLDER, _within("_export", LockTable, "closed_ms", lambda _: 0)),
     _mutant("claims of 0.4.0 do not stop exports", Promise.WORK, patch(LockTable, "note_old_claimer", _nothing)),

@@ -288,7 +288,7 @@ class MetaMachine(BaseMachine):
         if end.slots:
             table = table_after(self.table, end.slots, move.target)
             self._record = replace(self._record, version=self.version + 1, table=table)
-            self.quota_shares.shift(move.source, move.target, end.held)
+            self.quota_shares.shift(move.number, move.source, move.target, end.held)
         self._follow_slots()
         return Status.OK
 

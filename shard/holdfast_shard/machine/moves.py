@@ -35,6 +35,7 @@ from .move_records import (
     PauseSlots,
     decode_move_step,
 )
+from .quota_shares import version_after_move
 from .request_ids import PastRequest
 from .responses import wrong_name
 from .rows import CACHE, OFFER, Lock, Mark
@@ -188,7 +189,7 @@ class Moves:
         for slot in export.slots:
             self._give_up(slot)
         held = _held_by_tenant(export.rows)
-        self._shift_shares(held, -1)
+        self._shift_shares(held, -1, version_after_move(step.move) - 1)
         state.last = MoveResult(step.move, export.slots, held, dict(sorted(stayed.items())))
         state.pause, state.exported = Pause(), encode(export)
         if export.slots and state.old_claimers:
@@ -277,12 +278,16 @@ class Moves:
         for number, key in list(lock_table.request_index.get(slot, ())):
             lock_table.tenants[number].request_ids.remove(key)
 
-    def _shift_shares(self, held: dict[int, int], sign: int) -> None:
-        """Change the tenants' shares by the quota of the moved rows, until the meta group sends new shares."""
+    def _shift_shares(self, held: dict[int, int], sign: int, version: int = 0) -> None:
+        """Change the tenants' shares by the quota of the moved rows, until the meta group sends new shares.
+
+        Shares up to ``version`` are ignored from now on.
+        """
         for number, count in held.items():
             tenant = self._lock_table.tenants[number]
             if tenant.version and not tenant.is_gone:  # Without a version there is no share that a snapshot would keep.
                 tenant.held_max = max(tenant.held_max + sign * count, 0)
+                tenant.version = max(tenant.version, version)
             self._lock_table.noteworthy.add(number)
 
     # IMPORT.

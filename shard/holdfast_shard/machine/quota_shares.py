@@ -24,6 +24,7 @@ FLOOR_MAX = 1024
 """The most quota that is kept for a group that does not use it. This is enough for the largest lock set."""
 _EXAMINED_MAX = 50
 """The most unconfirmed shares of each group that :meth:`QuotaShares.is_supplied` examines."""
+_VERSIONS_PER_MOVE = 2**28
 
 Amounts = tuple[int, int, int]
 NOTHING: Amounts = (0, 0, 0)
@@ -243,10 +244,11 @@ class QuotaShares:
         """Return the shares of the groups that can use a resource."""
         return [share for group, share in shares.items() if resource == _SESSIONS or group not in self.drained]
 
-    def shift(self, source: int, target: int, held: Mapping[int, int]) -> None:
-        """Move the shares of marks that have moved. The two groups have already shifted theirs.
+    def shift(self, move: int, source: int, target: int, held: Mapping[int, int]) -> None:
+        """Move the shares of marks and keys that have moved. The two groups have already shifted theirs.
 
-        Both get new versions, because a delayed ALLOT may have undone a group's own shift.
+        Both get new versions: a delayed ALLOT may have undone the target's shift, and the source ignores all versions
+        below :func:`version_after_move`.
         """
         for tenant in sorted(held.keys() & self._shares.keys()):
             giver, taker = self._shares[tenant][source], self._shares[tenant][target]
@@ -255,7 +257,7 @@ class QuotaShares:
                 before[_HELD] = max(before[_HELD] - amount, 0)
                 after[_HELD] += amount
             for group, share in ((source, giver), (target, taker)):
-                share.version += 1
+                share.version = max(share.version + 1, version_after_move(move))
                 self._unreported[group][tenant] = None
 
     # Rebalancing.
@@ -324,6 +326,15 @@ class QuotaShares:
         if wanted:
             raise ValueError(f"the snapshot has no quota share for these (tenant, group) pairs: {sorted(wanted)[:3]}")
         return made
+
+
+def version_after_move(move: int) -> int:
+    """Return the lowest version of a share that accounts for the rows of this slot move.
+
+    The source of the move takes the version just below it. It therefore ignores older shares, which still include the
+    quota of its exported rows. The meta group in turn ignores its reports, and does not take that quota for unused.
+    """
+    return min(move, GONE // _VERSIONS_PER_MOVE - 1) * _VERSIONS_PER_MOVE
 
 
 def _is_same_usage(share: Share, use: Usage) -> bool:

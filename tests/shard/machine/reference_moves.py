@@ -11,6 +11,7 @@ from dataclasses import dataclass, replace
 from holdfast.protocol.frames import GONE, MarkKind, Mode, Reason, Status
 from holdfast.protocol.names import slot_of
 from holdfast_shard.machine.move_records import EndOldClaims, ExportSlots, ImportSlots, MoveResult, PauseSlots
+from holdfast_shard.machine.quota_shares import version_after_move
 from tests.shard.machine.reference_book import Book
 from tests.shard.machine.reference_rows import Allotted, Client, Hold, Mark, Name, Waiter
 
@@ -109,7 +110,8 @@ class Moving:
         keys = self._cut_keys(slots)
         requests = [self._cut(times, slots) for times in (book.ended_requests, book.robberies)]
         self._away[slots] = Away(marks, keys, requests)
-        self.last, self._pause = MoveResult(step.move, slots, self._shift([*marks, *keys], -1), stayed), (0, [], 0)
+        held = self._shift([*marks, *keys], -1, version_after_move(step.move) - 1)
+        self.last, self._pause = MoveResult(step.move, slots, held, stayed), (0, [], 0)
         if slots and self._has_old_claimers():
             self.claims_to_end = step.move
 
@@ -127,11 +129,11 @@ class Moving:
         keys = [key for key in times if slot_of(*key[0]) in slots]
         return {key: times.pop(key) - self._book.clock for key in keys}
 
-    def _shift(self, rows: list[Mark | Hold], by: int) -> dict[int, int]:
+    def _shift(self, rows: list[Mark | Hold], by: int, version: int = 0) -> dict[int, int]:
         tenants = [row.name[0] for row in rows]
         for share in map(self._book.quota_share, tenants):
             if 0 < share.version < GONE:
-                share.held = max(share.held + by, 0)
+                share.held, share.version = max(share.held + by, 0), max(share.version, version)
         return {tenant: tenants.count(tenant) for tenant in tenants}
 
     def _import(self, step: ImportSlots) -> None:

@@ -26,6 +26,7 @@ from holdfast.protocol.levels import CLIENTS_PER_SECOND_BITS, COORDINATING, HARD
 from holdfast.protocol.messages import WatchRequest
 from holdfast.protocol.names import slot_of
 from holdfast.protocol.redis_keys import FOREVER, KeyType, KeyView
+from holdfast.protocol.tenants import Quotas
 from holdfast_shard.machine import Control, LockMachine, build_entry
 from holdfast_shard.machine.move_records import (
     EndOldClaims,
@@ -37,6 +38,7 @@ from holdfast_shard.machine.move_records import (
     PauseSlots,
     decode_import,
 )
+from holdfast_shard.machine.quota_shares import QuotaShares
 from holdfast_shard.machine.records import Restored
 from holdfast_shard.node.requests import internal_request
 from holdfast_shard.node.watches import Watches
@@ -289,6 +291,18 @@ def test_marks_move_with_their_remaining_time_and_quota_share(a, b) -> None:
     assert [group.machine.usage_of(1)[0] for group in (a, b)] == [0, 2]
     assert [group.machine.share_of(1)[0] for group in (a, b)] == [PLENTY - 2, PLENTY + 2]
     assert b.machine.move_status().last.held == {1: 2}
+
+
+def test_source_ignores_shares_that_still_include_its_exported_marks(a, b) -> None:
+    shares = QuotaShares((1, 2), {1: Quotas(1000, 1000, 1000, 2 * PLENTY, 1000, 1000, 10, 60_000, 100)})
+    a.one.mark(NAME, MarkKind.WINDOW, 9)
+    move(a, b)
+    a.allow(PLENTY)
+    assert a.machine.share_of(1)[0] == PLENTY - 1
+    assert not shares.is_news(1, a.machine.take_usage(1))
+    shares.shift(a.machine.move_status().last.move, 1, 2, {1: 1})
+    a.allow(5, shares.quota_share(1, 1).version)
+    assert a.machine.share_of(1)[0] == 5
 
 
 def test_offers_leave_the_source_and_reach_the_targets_claims_in_order(a, b) -> None:
