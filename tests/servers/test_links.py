@@ -21,7 +21,7 @@ from holdfast.protocol.limits import LINK_RETRY_S_MIN, LINK_SILENT_LOOKS, PROTOC
 from holdfast.protocol.messages import Hello, Msg, Refusal, Role, Welcome
 from holdfast.protocol.stream import Connection, pack
 from holdfast.servers import links
-from holdfast.servers.links import Dialer
+from holdfast.servers.links import Dialer, resolve_all
 from tests.support.polling import until
 
 LOOK_S = 0.05
@@ -232,3 +232,18 @@ async def test_invalid_address_is_reported_and_corrected_address_is_used(
                 await until(lambda: link.welcomed)  # noqa: B023
                 assert not task.done()
             assert caplog.messages.pop() == "connected again"
+
+
+@pytest.mark.parametrize("turns", range(1, 6))
+async def test_resolving_can_be_cancelled_at_any_turn_of_the_loop(turns: int) -> None:
+    async def resolve_often() -> None:
+        for _ in range(20):
+            await resolve_all(["127.0.0.1:7000"])
+            await asyncio.sleep(0)
+
+    task = asyncio.create_task(resolve_often())
+    for _ in range(turns):
+        await asyncio.sleep(0)
+    task.cancel()
+    await asyncio.wait([task])
+    assert task.cancelled()

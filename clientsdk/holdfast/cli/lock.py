@@ -183,7 +183,8 @@ async def _run(held: holdfast.Lock, command: list[str], ttl_s: float, kill_after
 async def _release(held: holdfast.Lock) -> None:
     """Release the lock after the command has exited. Errors are ignored, because the lease will expire anyway."""
     try:
-        await asyncio.wait_for(held.release(), RELEASE_TIMEOUT_S)
+        async with asyncio.timeout(RELEASE_TIMEOUT_S):
+            await held.release()
     except (HoldfastError, TimeoutError):
         pass
 

@@ -171,7 +171,8 @@ async def _serve(cluster: LocalCluster, kept: Path | None) -> int:
     running = cluster.pids
     while not stopping.is_set():
         with contextlib.suppress(TimeoutError):
-            await asyncio.wait_for(stopping.wait(), LOOK_S)
+            async with asyncio.timeout(LOOK_S):
+                await stopping.wait()
         now = cluster.pids
         for name in running.keys() - now.keys():
             note(f"{name} (pid {running[name]}) has exited; logs are in {cluster.directory / 'logs'}")

@@ -379,7 +379,8 @@ async def watch_certificates(
     """Check the files every ``TLS_LOOK_S``, and immediately when ``now`` is set. Runs until cancelled."""
     while True:
         try:
-            await asyncio.wait_for(now.wait(), TLS_LOOK_S)
+            async with asyncio.timeout(TLS_LOOK_S):
+                await now.wait()
         except TimeoutError:
             pass
         requested = now.is_set()

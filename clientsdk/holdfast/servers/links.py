@@ -65,7 +65,8 @@ async def resolve_all(
     errors: dict[str, Exception] = {}
     for address in addresses:
         try:
-            found += await asyncio.wait_for(resolve(address), timeout_s)
+            async with asyncio.timeout(timeout_s):
+                found += await resolve(address)
         except OSError as error:
             errors[address] = error
     return list(dict.fromkeys(found)), errors

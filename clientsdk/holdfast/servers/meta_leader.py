@@ -72,7 +72,8 @@ class MetaLeader:
             with closing(await self._find()) as link:
                 link.connection.send(Msg.OPS, META_GROUP, 1, body)
                 try:
-                    (answers,) = decode_answer_list(await asyncio.wait_for(link.receive(Msg.ANSWERS), ATTEMPT_S))
+                    async with asyncio.timeout(ATTEMPT_S):
+                        (answers,) = decode_answer_list(await link.receive(Msg.ANSWERS))
                     return msgspec.convert([answers.details.get(at) for at in range(count)], list[Changed])
                 except FAILURES as error:
                     self._troubles = {link.connection.peer: error}

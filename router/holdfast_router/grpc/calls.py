@@ -262,7 +262,8 @@ class Calls:
         if not self._rejected_calls.enter(address):
             return None
         try:
-            return await asyncio.wait_for(context.read(), FIRST_MESSAGE_S)
+            async with asyncio.timeout(FIRST_MESSAGE_S):
+                return await context.read()
         except TimeoutError:
             return None
         finally:
