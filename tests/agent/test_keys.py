@@ -68,6 +68,7 @@ def agent(service, key_file):
         yield running
 
 
+@pytest.mark.long
 def test_process_keeps_its_locks_when_its_key_file_is_replaced(service, agent, key_file, other, name):
     before = agent.client("process", key="")
     released, broken = [(f"{name}/{number}", before.acquire(f"{name}/{number}")[0]) for number in (1, 2)]

@@ -218,6 +218,7 @@ WITHOUT_THE_EXTRA = "import sys; sys.modules['opentelemetry'] = None; from holdf
         ("--otlp-endpoint http://127.0.0.1:{port}", "pip install"),
     ],
 )
+@pytest.mark.long
 def test_fatal_errors_are_logged(
     service: LocalCluster, tmp_path: Path, collector: OtlpReceiver, options: str, told: str
 ) -> None:

@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import pytest
+
 from tests.simulation.plan import Client, Fault, Plan, Step
 from tests.simulation.run import run
 
 
+@pytest.mark.long
 def test_expired_holds_do_not_wait_for_those_of_a_flooding_tenant() -> None:
     workers = tuple((Step("abandon", f"name-{number}", ttl=0.1 + 0.02 * number),) * 12 for number in range(6))
     clients = (Client(False, workers),)

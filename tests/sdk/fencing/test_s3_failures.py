@@ -17,6 +17,8 @@ from tests.sdk.fencing.released import released_helper
 from tests.sdk.fencing.s3_server import BUCKET, connect
 from tests.sdk.fencing.s3_store import keys, server, store  # noqa: F401 - fixtures
 
+pytestmark = pytest.mark.long
+
 # ruff: noqa: F811 - tests name the imported fixtures
 
 

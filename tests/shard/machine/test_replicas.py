@@ -97,6 +97,7 @@ def apply_all(machine: LockMachine, log: list[tuple[int, int, bytes | None]]) ->
 @settings(max_examples=30, deadline=None)
 @given(seed=st.integers(0, 2**32), cut=st.floats(0, 1), pace=st.integers(0, 4000))
 @example(seed=0, cut=0.25, pace=0)  # a plain lease freed before its client was written must not be restored twice
+@pytest.mark.long
 def test_snapshot_taken_during_apply_restores_identical_replica(seed: int, cut: float, pace: int) -> None:
     log = random_trace(seed)
     at = int(cut * len(log))

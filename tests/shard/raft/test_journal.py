@@ -209,6 +209,7 @@ class Schedule:
 
 @settings(max_examples=250, deadline=None)
 @given(seed=st.integers(0, 2**32), steps=st.integers(5, 250))
+@pytest.mark.long
 def test_crash_at_any_point_loses_no_synced_record_and_invents_none(seed: int, steps: int) -> None:
     Schedule(seed).run(steps)
 

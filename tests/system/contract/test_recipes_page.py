@@ -22,6 +22,7 @@ def _case(example):
 
 @needs("curl")
 @pytest.mark.parametrize("example", [_case(example) for example in EXAMPLES])
+@pytest.mark.long
 def test_example_prints_its_comments(cluster, example):
     settings = {"PATH": os.environ["PATH"], "HOLDFAST_API_KEY": cluster.api_key, "HOLDFAST_HTTP_URL": cluster.http_url}
     ran = subprocess.run(

@@ -194,7 +194,7 @@ async def force_release(case: Case) -> None:
     await case.loses(holder, time.monotonic(), "forced")
 
 
-@scenario(7, is_fast=True)
+@scenario(7)
 async def release_elsewhere(case: Case) -> None:
     holder = await case.hold()
     case.rival()
@@ -214,7 +214,7 @@ async def end_session_elsewhere(case: Case) -> None:
 # The holder's own program.
 
 
-@scenario(7, is_fast=True)
+@scenario(7)
 async def close(case: Case) -> None:
     """Another thread or task closes the client during the block."""
     holder = await case.hold()

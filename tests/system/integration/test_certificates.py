@@ -217,6 +217,7 @@ def _read_again(cluster: LocalCluster, server: str) -> bool:
     return any(line["event"] == "certificates were read again" for line in log_of(cluster, server))
 
 
+@pytest.mark.long
 def test_up_with_tls_needs_no_other_setup(tmp_path: Path) -> None:
     script = f"{command.__globals__['HOLDFAST']} lock a -- sh -c 'echo $HOLDFAST_URL'"
     done = command(

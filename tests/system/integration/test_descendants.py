@@ -20,6 +20,7 @@ from tests.support.polling import wait_until
 from .running import HOLDFAST
 
 pytestmark = [
+    pytest.mark.long,
     pytest.mark.skipif(sys.platform != "linux", reason="only Linux lets a process adopt orphans"),
     needs("setsid", "timeout", "bash"),
 ]

@@ -19,6 +19,8 @@ from tests.support.polling import wait_until
 
 from .scenario import PATIENCE_S, Program, await_free, break_lock, state
 
+pytestmark = pytest.mark.long
+
 CLIENT = Path(__file__).parents[3] / "clientsdk/languages/shell/holdfast.sh"
 
 
