@@ -54,6 +54,10 @@ VICTIMS = ("controller", "leader", "leader", "subject", "subject", "all")
 """The nodes that an ambush can hit. The subject is the node that gains or loses the replica or, in a move of
 slots, the leader of the other group."""
 BLOWS = ("kill_node", "power_node", "power_in_write", "pause_node", "isolate_node")
+LOST_CHANGE = tuple(Ambush(moment, "leader", "isolate_node", 0, 2.0) for moment in ("voter added", "voter removed"))
+"""The ambushes that cut off a leader with an uncommitted change of voters, which the next leader may then discard."""
+LOST_CHANGES_FROM = 54_000
+LOST_CHANGE_SHARE = 0.3
 
 CHANGE_FAULTS = ("slow_sync", "lose_members", "power_zone")
 """The kinds of faults that only runs with changes have."""
@@ -87,7 +91,7 @@ def _draw_changing_plan(seed: int) -> Plan:
     ]
     zones = chance.choice(ZONES) if chance.random() < ZONES_SHARE else plan.zones
     changes = _changes(chance, plan, replicas, has_zones=any(zones))
-    return replace(
+    plan = replace(
         plan,
         zones=zones,
         faults=tuple(faults),
@@ -100,6 +104,9 @@ def _draw_changing_plan(seed: int) -> Plan:
         narrow=chance.random() < NARROW_SHARE,
         old_claims=chance.random() < OLD_CLAIMS_SHARE,
     )
+    if seed >= LOST_CHANGES_FROM and chance.random() < LOST_CHANGE_SHARE:
+        plan = replace(plan, ambushes=(*plan.ambushes, *LOST_CHANGE))
+    return plan
 
 
 def _changes(chance: random.Random, plan: Plan, replicas: int, *, has_zones: bool) -> tuple[Change, ...]:
