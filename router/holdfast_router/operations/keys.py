@@ -25,6 +25,7 @@ from holdfast.protocol.redis_keys import KeyType, key_view
 from holdfast.protocol.tenants import KeyRole
 
 from .callers import Caller
+from .deadlines import Deadlines, Timeout
 from .error_statuses import problem_of
 from .key_procedure import FREE, PRIORITY_STEPS_MAX, Procedure, write
 from .key_state import NONE, Key, KeyState, Locked
@@ -81,6 +82,7 @@ class KeyOperations:
         self._audited = audited
         self._watch = watch
         self._longest_ttl_ms = longest_ttl_ms
+        self._deadlines = Deadlines()
 
     async def run(
         self,
@@ -103,12 +105,32 @@ class KeyOperations:
             self._admitted, caller, _admitted_as(caller, procedure, is_read), partial(self._finish, procedure)
         )
         try:
-            await _in_time(caller, attempt, lambda: procedure.is_writing)
+            await self._in_time(caller, attempt, lambda: procedure.is_writing)
         finally:
             extra = (parsed + procedure.steps) // STEPS_PER_OPERATION + max(procedure.writes - INCLUDED_WRITES, 0)
             if extra:
                 self._charge(caller.tenant, extra)
         return procedure.result()
+
+    async def _in_time(
+        self, caller: Caller, attempt: Callable[[], Awaitable[T]], is_writing: Callable[[], bool] = lambda: False
+    ) -> T:
+        """Return the result of ``attempt`` before the command's deadline. Repeat it for a while if it is throttled."""
+        left_ms = DEADLINE_MS - caller.elapsed_ms()
+        try:
+            with Timeout(self._deadlines, left_ms / 1000):
+                while left_ms > 0:
+                    try:
+                        return await attempt()
+                    except Throttled as error:
+                        patience_ms = THROTTLED_MS_MAX - caller.elapsed_ms()
+                        if patience_ms <= 0:
+                            raise
+                        await asyncio.sleep(min(max(error.retry_after_ms, 1), patience_ms) / 1000)
+        except TimeoutError:
+            if is_writing():
+                raise OutcomeUnknown("the write got no response within 4 s, and may still take effect") from None
+        raise Unavailable("the command could not be completed within 4 s, and has changed nothing")
 
     async def _finish(self, procedure: Procedure[T], caller: Caller, _: Struct) -> object:
         """Finish an admitted command, and return its effect in the form that the priority budget understands."""
@@ -130,7 +152,7 @@ class KeyOperations:
 
     async def wait_until_free(self, caller: Caller, name: str) -> None:
         """Return as soon as the name is free. This wait has no deadline."""
-        async with aclosing(await _in_time(caller, partial(self._watch, caller, Watch(name=name)))) as states:
+        async with aclosing(await self._in_time(caller, partial(self._watch, caller, Watch(name=name)))) as states:
             while True:
                 view = await states.next_view()
                 if isinstance(view, LockView) and key_view(view).type == KeyType.FREE:
@@ -189,12 +211,12 @@ class KeyOperations:
                     raise
                 return cursor
 
-        if await _in_time(caller, delete_pages, lambda: sent > 0):
+        if await self._in_time(caller, delete_pages, lambda: sent > 0):
             raise Unavailable(f"the flush ran out of time after {sent} keys: send it again to delete the rest")
 
     async def _listed(self, caller: Caller, prefix: str, carry_out: Callable[[Caller, ListLocks], Awaitable[T]]) -> T:
         """Run ``carry_out`` once it is admitted as a request to list ``prefix``."""
-        result: T = await _in_time(caller, partial(self._admitted, caller, ListLocks(prefix=prefix), carry_out))
+        result: T = await self._in_time(caller, partial(self._admitted, caller, ListLocks(prefix=prefix), carry_out))
         return result
 
     async def _page(self, slot: int, count: int, caller: Caller, asked: ListLocks) -> tuple[int, list[LockView]]:
@@ -218,27 +240,6 @@ def _admitted_as(caller: Caller, procedure: Procedure[T], is_read: bool) -> Stru
     if (procedure.has_write and key.initial is FREE) or key.steps > PRIORITY_STEPS_MAX:
         return Acquire(name=key.name)
     return Release(name=key.name) if procedure.has_write and not key.exists else Renew(name=key.name)
-
-
-async def _in_time(
-    caller: Caller, attempt: Callable[[], Awaitable[T]], is_writing: Callable[[], bool] = lambda: False
-) -> T:
-    """Return the result of ``attempt`` before the command's deadline. Repeat it for a while if it is throttled."""
-    left_ms = DEADLINE_MS - caller.elapsed_ms()
-    try:
-        async with asyncio.timeout(left_ms / 1000):
-            while left_ms > 0:
-                try:
-                    return await attempt()
-                except Throttled as error:
-                    patience_ms = THROTTLED_MS_MAX - caller.elapsed_ms()
-                    if patience_ms <= 0:
-                        raise
-                    await asyncio.sleep(min(max(error.retry_after_ms, 1), patience_ms) / 1000)
-    except TimeoutError:
-        if is_writing():
-            raise OutcomeUnknown("the write got no response within 4 s, and may still take effect") from None
-    raise Unavailable("the command could not be completed within 4 s, and has changed nothing")
 
 
 async def _list_slots(

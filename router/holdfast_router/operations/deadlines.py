@@ -1,0 +1,65 @@
+"""Timeouts that share one timer, for commands that nearly always finish long before their deadline."""
+
+from __future__ import annotations
+
+import asyncio
+from math import inf
+from typing import Final
+
+PRECISION_S: Final = 0.02
+"""The time by which a timeout may be late. It limits how often all timeouts are examined."""
+
+
+class Deadlines:
+    """The running timeouts. ``asyncio.timeout`` would create and cancel a timer for each of them."""
+
+    def __init__(self) -> None:
+        self._running: dict[Timeout, float] = {}
+        self._timer: asyncio.TimerHandle | None = None
+        self._due = inf
+
+    def add(self, timeout: Timeout, seconds: float) -> None:
+        due = self._running[timeout] = asyncio.get_running_loop().time() + seconds
+        if due + PRECISION_S < self._due:
+            self._wake_at(due)
+
+    def remove(self, timeout: Timeout) -> bool:
+        """Stop a timeout, and return whether it was still running."""
+        return self._running.pop(timeout, None) is not None
+
+    def _wake_at(self, due: float) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+        self._timer, self._due = asyncio.get_running_loop().call_at(due, self._expire), due
+
+    def _expire(self) -> None:
+        now = asyncio.get_running_loop().time()
+        self._timer, self._due = None, inf
+        for timeout in [timeout for timeout, due in self._running.items() if due <= now]:
+            del self._running[timeout]
+            timeout.task.cancel()
+        if self._running:
+            self._wake_at(max(min(self._running.values()), now + PRECISION_S))
+
+
+class Timeout:
+    """A context manager that cancels its block after ``seconds`` and then raises ``TimeoutError``."""
+
+    __slots__ = ("_cancelling", "_deadlines", "_seconds", "task")
+
+    def __init__(self, deadlines: Deadlines, seconds: float) -> None:
+        task = asyncio.current_task()
+        assert task is not None, "only a task can time out"
+        self.task = task
+        self._cancelling = task.cancelling()
+        self._deadlines = deadlines
+        self._seconds = seconds
+
+    def __enter__(self) -> None:
+        self._deadlines.add(self, self._seconds)
+
+    def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
+        has_expired = not self._deadlines.remove(self)
+        # If the task was also cancelled for another reason, that cancellation continues.
+        if has_expired and self.task.uncancel() <= self._cancelling and kind is asyncio.CancelledError:
+            raise TimeoutError
