@@ -15,7 +15,7 @@ import msgspec
 
 from holdfast.core.call import Answer, CoordinatingCall
 from holdfast.core.client import ClientCore
-from holdfast.core.lease import ELSEWHERE_MS
+from holdfast.core.lease import ELSEWHERE_MS, GroupClient
 from holdfast.core.lock import Hold
 from holdfast.core.refusals import refusal
 from holdfast.errors import InvalidArgument, LockLost, LockTimeout, QuotaExceeded, VersionMismatch
@@ -123,9 +123,10 @@ class Procedure(Generic[T]):
         check_permission(self._caller.principal, KeyRole.LOCKS, name)
         key, initial = self.key, self.key.initial
         options, ttl_ms = _change_of(key)
-        await _check_level(core, name)
+        while (group := core.group_of(name)).level < HARDENED:
+            await _wait_for_level(group)
         if key.wrote_value and key.exists:
-            attributed(options, self._caller, core.group_of(name))
+            attributed(options, self._caller, group)
         if initial.type != NONE:
             if key.saw_value:
                 options.request = key_digest(initial.type, initial.value)
@@ -195,13 +196,13 @@ def _change_of(key: Key) -> tuple[Options, int]:
     return options, 0
 
 
-async def _check_level(core: ClientCore, name: str) -> None:
-    while (group := core.group_of(name)).level < HARDENED:
-        if group.led_ms != -inf:
-            raise VersionMismatch(
-                f"keys require cluster level {HARDENED}: update the nodes and routers, then run 'holdfast upgrade'"
-            )
-        await asyncio.sleep(ELSEWHERE_MS / 1000)  # Only a leader announces the level.
+async def _wait_for_level(group: GroupClient) -> None:
+    """Pause for a group whose level is too low for keys. Refuse the write if its leader has confirmed that level."""
+    if group.led_ms != -inf:
+        raise VersionMismatch(
+            f"keys require cluster level {HARDENED}: update the nodes and routers, then run 'holdfast upgrade'"
+        )
+    await asyncio.sleep(ELSEWHERE_MS / 1000)  # Only a leader announces the level.
 
 
 async def _read(core: ClientCore, name: str) -> KeyState:

@@ -64,7 +64,8 @@ class Context:
     def call(self, argv: Sequence[bytes]) -> Reply:
         """Run one command. Raise :class:`Error` if Redis would, and :class:`Refused` if only Holdfast does."""
         command = check(argv, in_script=self._outer is not None)
-        self.key.steps += max(len(argv) - FREE_ARGUMENTS, 0)
+        if len(argv) > FREE_ARGUMENTS:
+            self.key.steps += len(argv) - FREE_ARGUMENTS
         keys = command.keys_of(argv)
         if command.writes and any(map(signalled_key, keys)):
             return self._ignore_signals(argv[0].lower(), keys)

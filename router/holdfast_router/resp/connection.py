@@ -5,10 +5,10 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import deque
-from collections.abc import Awaitable, Callable
-from dataclasses import dataclass
+from collections.abc import Callable, Coroutine
 from typing import Final, cast
 
+from msgspec import Struct
 from msgspec.structs import replace
 
 from holdfast.protocol.errors import HoldfastError
@@ -42,8 +42,7 @@ _UNKNOWN: Final = Error("UNKNOWN the router gave up on this command, which may o
 log = logging.getLogger("holdfast.router")
 
 
-@dataclass(slots=True)
-class _Pending:
+class _Pending(Struct):
     """A command whose reply has not been written yet."""
 
     size: int
@@ -63,7 +62,7 @@ class RespConnection(asyncio.Protocol):
     def __init__(
         self,
         session: Session,
-        run: Callable[[Work], Awaitable[Reply]],
+        run: Callable[[Work], Coroutine[None, None, Reply]],
         address_limit: AddressLimit,
         others: set[RespConnection],
         on_invalid: Callable[[str, str], None],
@@ -190,10 +189,12 @@ class RespConnection(asyncio.Protocol):
             self._address_limit.leave(self.session.address)
 
     def _start_commands(self) -> bool:
-        """Start commands from the buffer, and return True if it has no complete command left."""
+        """Start commands from the buffer, and return True if no complete one is left and writing is not paused."""
         session, count, total = self.session, 0, 0
-        count_max = TURN_COMMANDS_MAX / (1 + session.pacer.budget.busy_connections)
-        while count < count_max and total < TURN_BYTES_MAX:
+        while self._parser.buffer:
+            if count * (1 + session.pacer.budget.busy_connections) >= TURN_COMMANDS_MAX or total >= TURN_BYTES_MAX:
+                self._schedule()
+                return False
             is_full = len(self._pending) >= PIPELINED_MAX or self._pending_bytes >= PIPELINED_BYTES_MAX
             if is_full or None in self._latest or "write" in self._timers or session.has_quit or not self._has_turn():
                 return False
@@ -203,10 +204,8 @@ class RespConnection(asyncio.Protocol):
             try:
                 command = self._parser.take(bytes_max)
                 if command is None:
-                    self._arrivals.clear()
-                    if self._parser.is_in_command:
-                        self._set_timer("command", UNFINISHED_S)
-                    return True
+                    self._set_timer("command", UNFINISHED_S)
+                    break
                 arguments, size = command
                 if arguments:
                     self._add(self._refusal or session.begin(arguments), size)
@@ -220,16 +219,17 @@ class RespConnection(asyncio.Protocol):
             if (steps := size // _BYTES_PER_STEP + len(arguments)) > FREE_STEPS:
                 session.pacer.spend(steps - FREE_STEPS)
             count, total = count + 1, total + size
-            self._clear_timer("command")
-            if session.caller is not None:
-                self._clear_timer("login")
-        self._schedule()
-        return False
+            if self._timers:
+                self._clear_timer("command")
+                if session.caller is not None:
+                    self._clear_timer("login")
+        self._arrivals.clear()
+        return "write" not in self._timers
 
     def _has_turn(self) -> bool:
         """Return whether the next command may be parsed. If not, continue when the tenant's budget allows it."""
         if self._turn is None:
-            if not self._parser.buffer or self._refusal or not self.session.pacer.is_behind:
+            if self._refusal or not self.session.pacer.is_behind:
                 return True
             self._turn = self._loop.create_task(self.session.pacer.turn())
             self._turn.add_done_callback(self._advance)
@@ -242,7 +242,8 @@ class RespConnection(asyncio.Protocol):
         if isinstance(begun, Work):
             begun.caller = replace(begun.caller, arrived_ms=begun.caller.arrived_ms - self._waited_ms())
             pending.work = begun
-            pending.task = self._loop.create_task(self._run_after(self._tasks_before(begun), begun))
+            running = self._run_after(self._tasks_before(begun), begun) if self._latest else self._run(begun)
+            pending.task = self._loop.create_task(running)
             pending.task.add_done_callback(self._advance)
             self._latest[begun.key] = pending.task
         else:

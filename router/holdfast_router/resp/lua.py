@@ -171,29 +171,30 @@ class Run:
         if not expressions or (last := expressions[-1])[-1].kind != "call":
             return [self._value(each) for each in expressions]
         self._spend(1)
-        values = [self._value(each) for each in expressions[:-1]]
+        values = [self._value(each) for each in expressions[:-1]] if len(expressions) > 1 else []
         return values + self._call(self._value(last[:-1]), last[-2], self._values(last[-1].operand), last[-1].line)
 
     def _value(self, expression: list[Node]) -> Value:
         """Evaluate an expression. ``source`` is the operation that gave the value so far, which errors name."""
         self._spend(len(expression))
-        value: Value = None
         source = expression[0]
-        for node in expression:
+        self._line = source.line
+        value: Value
+        if source.kind == "constant":
+            value = source.operand
+        elif source.kind == "global":
+            value = self._globals.get(source.operand) or _missing_global(source.operand)
+        elif source.kind == "local":
+            value = self._locals[source.operand]
+        else:
+            value = self._table(source.operand)
+        for node in expression[1:]:
             kind, self._line, operand = node.kind, node.line, node.operand
-            if kind == "constant":
-                value = operand
-            elif kind == "local":
-                value = self._locals[operand]
-            elif kind == "global":
-                value = self._globals.get(operand) or _missing_global(operand)
-            elif kind == "index" and isinstance(value, Table):
+            if kind == "index" and isinstance(value, Table):
                 key, self._line = self._value(operand), node.line
                 value = value.get(key)
             elif kind == "call":
                 value = _first(self._call(value, source, self._values(operand), node.line))
-            elif kind == "table":
-                value = self._table(operand)
             elif kind in ("and", "or"):
                 value = self._value(operand) if is_true(value) == (kind == "and") else value
             elif operand is not None:

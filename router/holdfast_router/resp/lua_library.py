@@ -5,10 +5,11 @@ from __future__ import annotations
 import math
 import re
 from collections.abc import Callable, Iterator
-from dataclasses import dataclass
 from functools import partial
 from itertools import chain
 from typing import Final
+
+from msgspec import Struct
 
 from .lua_parser import SCRIPT_NESTING_MAX
 from .lua_values import (
@@ -31,8 +32,7 @@ _DIGITS: Final = b"0123456789abcdefghijklmnopqrstuvwxyz"
 _INTEGER: Final = re.compile(rb"([-+]?)(0x(?=[0-9a-f]))?([0-9a-z]+)")
 
 
-@dataclass(slots=True)
-class Call:
+class Call(Struct):
     """The arguments of a call to the library, and the parts of the run that the library can use."""
 
     name: bytes
@@ -170,8 +170,7 @@ def _from_reply(reply: Reply, spend: Callable[[int], None]) -> Value:
     return reply if isinstance(reply, bytes) else False
 
 
-@dataclass(slots=True)
-class ReplyBuilder:
+class ReplyBuilder(Struct):
     """Converts a script's result. Its limits also stop a table that contains itself, or another one many times."""
 
     spend: Callable[[int], None]

@@ -34,13 +34,13 @@ def database_prefix(database: int) -> str:
 def lock_name(database: int, key: bytes) -> str:
     """Return the lock name of a key. An invalid name is refused, because an escaped form could be another key."""
     try:
-        name = key.decode()
-        check_name(name and database_prefix(database) + name)
+        name = database_prefix(database) + key.decode() if key else ""
+        check_name(name)
     except UnicodeDecodeError:
         raise Refused(f"ERR a key must be valid UTF-8, got {key[:64]!r}") from None
     except InvalidName as error:
         raise Refused(f"ERR a key must be a valid lock name: {error}") from None
-    return database_prefix(database) + name
+    return name
 
 
 def key_of(database: int, name: str) -> bytes | None:

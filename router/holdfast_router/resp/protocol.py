@@ -46,11 +46,6 @@ class Parser:
         self._size = 0
         """The size of the current command so far, including all of the current argument."""
 
-    @property
-    def is_in_command(self) -> bool:
-        """Whether a command has started to arrive."""
-        return bool(self._missing or self.buffer)
-
     def take(self, bytes_max: int) -> tuple[list[bytes], int] | None:
         """Return the next command and its size, or None if it is incomplete. An empty line is an empty command.
 

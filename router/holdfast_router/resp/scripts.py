@@ -7,6 +7,8 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Final
 
+from msgspec import Struct
+
 from .arguments import integer, is_flush_mode, shown, wrong_arity
 from .commands import Context
 from .lua import Run
@@ -39,8 +41,7 @@ class _Scripts:
     size: int = 0
 
 
-@dataclass(slots=True)
-class ScriptCall:
+class ScriptCall(Struct):
     """A command that is ready to run. Running it has no effect outside its context, so it can be repeated."""
 
     outcome: _Script | Refused | Reply = None

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import re
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from dataclasses import dataclass
 from functools import partial
 from random import getrandbits
 from typing import Final, TypeVar
+
+from msgspec import Struct
 
 from holdfast.protocol.errors import HoldfastError
 from holdfast.protocol.redact import without_secrets
@@ -51,8 +52,7 @@ _HTTP_WORDS: Final = (b"post", b"host:")
 _CLIENT_NAME: Final = re.compile(rb"[!-~]*")
 
 
-@dataclass(slots=True)
-class Work:
+class Work(Struct):
     """A command that needs the cluster."""
 
     command: str
@@ -67,8 +67,7 @@ class Work:
         return self.command == "BLPOP"
 
 
-@dataclass(frozen=True, slots=True)
-class _Call:
+class _Call(Struct, frozen=True):
     """A command or script as a function of one key."""
 
     run: Callable[[Context], Reply]
@@ -115,9 +114,7 @@ class Session:
             raise ProtocolError("this port speaks the Redis protocol, not HTTP")
         if self.caller is None and name not in (b"auth", b"hello", b"quit"):
             raise Error("NOAUTH Authentication required.")
-        if name not in _ARITIES:
-            check(argv)
-        elif not fits_arity(argv, _ARITIES[name]):
+        if name in _ARITIES and not fits_arity(argv, _ARITIES[name]):
             raise wrong_arity(name)
         if name == b"quit":
             self.has_quit = True
@@ -209,8 +206,11 @@ class Session:
                     pacer.spend(min(taken, total))
 
         await pacer.wait(caller)
-        guesses = [guess for call in calls for guess in call.guesses]
-        parsed = sum(call.parsed for call in calls)
+        guesses: list[bytes] = []
+        parsed = 0
+        for call in calls:
+            guesses += call.guesses
+            parsed += call.parsed
         reply = await self._operations.keys.run(caller, counted, guesses, parsed=parsed)
         if total > 0:
             pacer.spend(-min(total, PRIORITY_STEPS_MAX))  # The rate limit bounds short scripts that it has admitted.
@@ -281,7 +281,9 @@ class Session:
             return Error("ERR MULTI calls can not be nested")
         if name == b"watch":
             return Error("ERR WATCH inside MULTI is not allowed")
-        if name in _ARITIES and name not in (*_SCRIPTING, *_CONSTANT, b"select"):
+        if name not in _ARITIES:
+            check(argv)
+        elif name not in (*_SCRIPTING, *_CONSTANT, b"select"):
             raise Refused(f"ERR the command {name.upper().decode()} is not supported in a transaction")
         self._queued_bytes += sum(map(len, argv)) + len(argv)
         if len(queued) >= QUEUED_MAX or self._queued_bytes > COMMAND_BYTES_MAX:

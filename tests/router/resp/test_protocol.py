@@ -31,9 +31,8 @@ def test_command_is_returned_with_its_last_byte(data, command):
     for byte in data:
         assert parser.take(100) is None
         parser.buffer.append(byte)
-        assert parser.is_in_command
     assert parser.take(100) == (command, len(data))
-    assert not parser.is_in_command
+    assert not parser.buffer
 
 
 @pytest.mark.parametrize(
