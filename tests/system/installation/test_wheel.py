@@ -18,7 +18,7 @@ from .fresh import ROOT, TESTING, Fresh
 
 ALIKE = (
     *(f"tests/shard/machine/test_{name}.py" for name in ("exactly_once", "by_token_and_session", "restore")),
-    *(f"tests/shard/raft/test_{name}.py" for name in ("host", "replication")),
+    *(f"tests/shard/raft/test_{name}.py" for name in ("host", "replication", "random_schedules")),
     "tests/shard/raft/test_journal.py::test_large_segments_are_copied_forward_incrementally",
     "tests/shard/machine/test_meta.py",
     "tests/protocol/test_turn.py",
@@ -32,7 +32,8 @@ ALIKE = (
     *(f"tests/router/sdk/test_{name}.py" for name in ("handshake", "retry_abuse", "request_checker")),
     "tests/simulation/test_simulation.py::test_simulated_run_violates_no_guarantee",
 )
-"""The fast tests that run against the compiled wheel. They patch no limit or method, because those are compiled in."""
+"""The tests that run against the compiled wheel: random replica schedules, and other tests that patch no limit or
+method (those are compiled in)."""
 
 
 def build_like_dockerfile(fresh: Fresh) -> None:
@@ -64,8 +65,7 @@ def test_wheel_is_compiled_and_passes_same_tests_as_sources(tmp_path: Path) -> N
             assert Path(file).suffix == (".py" if pure else ".so")
 
     fresh.test("-k", "not mutant and not seeded", *ALIKE)
-    searches = "tests/shard/machine/test_model.py", "tests/shard/raft/test_random_schedules.py"
-    fresh.test("-k", "not seeded", *searches, marks="not soak")
+    fresh.test("tests/shard/machine/test_model.py", marks="not soak")
 
 
 def test_editable_install_runs_uncompiled_sources() -> None:
