@@ -76,7 +76,7 @@ class Release:
             lock_table.recall(hold)
             return ASK_AGAIN
         if hold.key_type:
-            # A Redis client receives no events, so it relies on its key until the deadline, whoever asks.
+            # A Redis client receives no events, so no caller may end its key before the deadline.
             if lock.is_held_forever:
                 return NEVER_ENDS
             until = hold.lease.deadline
