@@ -60,7 +60,7 @@ COMPILED_IF_ASKED := $(if $(COMPILE),$(COMPILED))
 	@HOLDFAST_COMPILE=1 HOLDFAST_PURE_PYTHON= $(BIN)/pip install --quiet --disable-pip-version-check --no-deps --target .venv/compiled-packages . || { echo "Compiling needs a C compiler and Python's headers (Debian: apt install gcc python3-dev). To run the source files instead, add COMPILE=0."; exit 1; }
 	@mv .venv/compiling $@  # keeps the start time, so that edits during the build trigger another
 
-.PHONY: help install compiled up test browser optional holders redis-suites digests soak monitoring stores slow elsewhere check fmt docs bench load compare sim mutants fuzz api coverage proto clean failover chaos extent recipes
+.PHONY: help install compiled up test browser optional holders redis-suites digests soak monitoring stores slow elsewhere check fmt docs measure bench load compare sim mutants fuzz api coverage proto clean failover chaos extent recipes
 help:  ## List the targets
 	@grep -E '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:[^#]*## /\t/' | expand -t 12
 
@@ -135,6 +135,9 @@ fmt: .venv/installed  ## Format the code and apply automatic lint fixes
 docs: .venv/docs-installed  ## Build the manual and the API reference into build/docs; any warning is an error
 	$(BIN)/sphinx-build --quiet --fresh-env --fail-on-warning --conf-dir docs --doctree-dir build/doctrees . build/docs
 	@echo "Open build/docs/index.html"
+
+measure: .venv/load-installed .venv/compiled  ## Run the published benchmarks and update the tables in the docs (takes an hour; example: MEASURE='bench nodes')
+	$(COPY) $(BIN)/python -m loadtests.measure $(MEASURE)
 
 bench: .venv/load-installed $(BUILD)  ## Benchmark a local cluster (example: BENCH='--concurrency 256')
 	$(COMPILED) $(BIN)/python -m loadtests.bench --json load-reports/bench.json $(BENCH)

@@ -18,13 +18,12 @@ from contextlib import ExitStack
 from pathlib import Path
 
 import uvloop
-from rich.console import Console
 
 from holdfast.cluster import LocalCluster, Shape
 from loadtests.harness.leaders import leader_of
 from loadtests.harness.local_agent import local_agent
 from loadtests.harness.mixed_load import Load, connected, mixed_load, parse_with_load_options, released_worker
-from loadtests.harness.tables import numbers, table_of
+from loadtests.harness.tables import facts, numbers, show, table_of
 
 SHAPE = Shape(nodes=3, groups=5, replicas=3)
 HARNESS = Path(__file__).parent / "harness"
@@ -106,7 +105,7 @@ async def inject(cluster: Cluster) -> tuple[float, list[int], dict[str, tuple[fl
 async def measure(cluster: Cluster, agent_url: str, rate: int) -> bool:
     async with connected(cluster, agent_url) as clients, mixed_load(cluster, clients, rate) as load:
         even_s, groups, phases = await inject(cluster)
-    table = table_of(f"Cycles in the groups that the slow node led: {groups}", ["phase"])
+    table = table_of("Cycles in the groups that the slow node led", ["phase"])
     numbers(table, ["cycles", "p50, ms", "p99, ms", "slowest, ms"])
     for text, phase in phases.items():
         times = load.times_ms(*phase, groups)
@@ -115,8 +114,12 @@ async def measure(cluster: Cluster, agent_url: str, rate: int) -> bool:
     recovered_s = recovered_after_s(
         load, phases["usual"][1], statistics.median(load.times_ms(*phases["usual"], groups)), groups
     )
-    Console(width=160).print(table)
-    print(f"even after {even_s:.1f} s; median recovered after {recovered_s} s; {len(load.problems)} problems")
+    times_s = {
+        "from a rolling restart until the leaders are even": f"{even_s:.1f} s",
+        f"from {1000 * SYNC_S:g} ms per sync on one node until the median cycle has recovered": f"{recovered_s} s",
+    }
+    show(facts("Time to move the leaders", times_s), table)
+    print(f"{len(load.problems)} problems")
     for problem in load.problems[:10]:
         print(problem, file=sys.stderr)
     return even_s <= EVEN_S_MAX and recovered_s <= RECOVERED_S_MAX and not load.problems

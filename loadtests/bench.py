@@ -26,15 +26,15 @@ from holdfast.bench.work import Work
 from holdfast.cluster import ClusterError, LocalCluster
 from loadtests.harness.flames import FlameFailed, missing_requirement, record
 from loadtests.harness.spread import Spread
-from loadtests.harness.tables import figure, integer_median, numbers, span, table_of
+from loadtests.harness.tables import figure, integer_median, numbers, show, span, table_of
 
 CONCURRENCY = (1, 16, 64, 256, 1024)
 CONTENDED = (2, 50)
 FLAME_CONCURRENCY = 256
+CYCLES = "Cycles of acquire and release on distinct names"
+WORK = "Work of the router and the nodes per cycle"
 SPARE_S = 3.0
 """Extra time for the load processes and py-spy to start."""
-FILE_WIDTH = 240
-"""The console width when output is not a terminal. It is wide enough that no table row wraps."""
 
 
 def parse_options(words: Sequence[str] | None) -> argparse.Namespace:
@@ -102,11 +102,13 @@ def by_spec(reports: Sequence[Report], mode: Mode) -> list[list[Report]]:
     return list(found.values())
 
 
-def cycles_table(reports: Sequence[Report]) -> Table:
-    table = table_of("Cycles of acquire and release on distinct names", [])
+def cycle_tables(reports: Sequence[Report]) -> tuple[Table, Table]:
+    """Return the rate and the cost of cycles, and the work that the router and the nodes did for them."""
+    table = table_of(CYCLES, [])
     numbers(table, ("callers", "processes", "cycles/s", "min to max", "acquire p50 ms", "p99 ms"))
-    numbers(table, ("CPU µs: client", "router", "nodes", "total", "min to max"))
-    numbers(table, ("operations/entry", "syncs", "messages", "reads and writes", "bytes written", "errors"))
+    numbers(table, ("CPU µs: client", "router", "nodes", "total", "min to max", "errors"))
+    work_table = table_of(WORK, [])
+    numbers(work_table, ("callers", "operations/entry", "syncs", "messages", "reads and writes", "bytes written"))
     for some in by_spec(reports, Mode.CYCLE):
 
         def of(value: Callable[[Report], float | None], some: list[Report] = some) -> Spread | None:
@@ -128,14 +130,17 @@ def cycles_table(reports: Sequence[Report]) -> Table:
             figure(of(lambda report: report.cpu_us_per_cycle.nodes), 1),
             figure(total, 1),
             span(total, 1),
+            errors_of(some),
+        )
+        work_table.add_row(
+            f"{some[0].spec.concurrency:,}",
             figure(work(lambda done: done.operations_per_entry), 1),
             figure(work(lambda done: done.syncs), 3),
             figure(work(lambda done: done.messages), 2),
             figure(work(lambda done: done.calls), 2),
             integer_median(work(lambda done: done.written_bytes)),
-            errors_of(some),
         )
-    return table
+    return table, work_table
 
 
 def hand_off_table(reports: Sequence[Report]) -> Table:
@@ -164,7 +169,7 @@ def main(words: Sequence[str] | None = None) -> None:
             for report in measured(cluster, options):
                 reports.append(report)
                 keep(reports, options.json)
-            show(reports)
+            summarise(reports)
             if options.flame:
                 # Profiling comes last, because it would distort the results.
                 draw(cluster, options)
@@ -179,17 +184,13 @@ def keep(reports: Sequence[Report], path: Path | None) -> None:
         path.write_bytes(msgspec.json.format(msgspec.json.encode(reports), indent=1))
 
 
-def show(reports: Sequence[Report]) -> None:
-    console = Console() if sys.stdout.isatty() else Console(width=FILE_WIDTH)
-    for table in (cycles_table(reports), hand_off_table(reports)):
-        if table.row_count:
-            console.print(table)
+def summarise(reports: Sequence[Report]) -> None:
+    show(*cycle_tables(reports), hand_off_table(reports))
     if reports:
         machine = reports[0].machine
-        console.print(
+        print(
             f"{machine.cores} cores of {machine.processor}, {machine.memory_gib:g} GiB, {machine.system}, Python "
-            f"{machine.python}; commit {reports[0].commit or 'unknown'}; costs are per cycle.",
-            highlight=False,
+            f"{machine.python}; commit {reports[0].commit or 'unknown'}; costs are per cycle."
         )
 
 

@@ -1,45 +1,39 @@
 """Calculate how many machines a load needs, with the model in docs/operations/capacity.md.
 
 Run ``python -m loadtests.capacity --operations-per-s 1e6 1e7 1e8``. The model is fitted to the measurements in
-``capacity.json``, or to the results of ``make bench`` that ``--bench`` names. ``--keep`` saves the measurements in
-``capacity.json`` and updates the tables in docs/operations/capacity.md.
+``loadtests/results.json``, or to the results of ``make bench`` that ``--bench`` names.
 """
 
 from __future__ import annotations
 
 import argparse
 import math
-import statistics
 import sys
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Sequence
 from pathlib import Path
 
 import msgspec
 
-from holdfast.bench import Mode, Report
+from holdfast.bench import Report
 from holdfast.bench.work import OPERATIONS_PER_CYCLE
+from loadtests.bench import CYCLES, WORK, cycle_tables
+from loadtests.harness.tables import Recorded
+from loadtests.measure.results import Results
 
-KEPT = Path(__file__).with_name("capacity.json")
-PAGE = Path(__file__).parents[1] / "docs" / "operations" / "capacity.md"
+BENCHMARK = "bench"
+"""The name under which the result file has the measurements."""
+LARGE_BATCH = 200
 REPLICAS = 3
 RATES = (1e6, 1e7, 1e8)
 
 
 class Point(msgspec.Struct, frozen=True):
-    """The medians of one concurrency level of ``make bench``. CPU time, syncs and bytes are per lock cycle."""
+    """The medians of one concurrency level of ``make bench``. CPU time is per lock cycle."""
 
-    at_once: int
     operations_per_entry: float
     client_us: float
     router_us: float
     nodes_us: float
-    syncs: float
-    written_bytes: float
-
-
-class Measured(msgspec.Struct, frozen=True):
-    source: str
-    points: list[Point]
 
 
 class Cost(msgspec.Struct, frozen=True):
@@ -75,6 +69,7 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
     """The size of one operation in a batch, assuming a name of 20 bytes."""
 
 
+USUAL_PLAN = Plan()
 PLAN_HELP = {
     "per_section": "operations in a client's batch",
     "per_frame": "operations in a group request",
@@ -113,8 +108,7 @@ def fitted(points: Sequence[Point], of: Callable[[Point], float]) -> Cost:
     return Cost(max((a * bb - b * ab) / determinant, 0.0), max((b * aa - a * ab) / determinant, 0.0))
 
 
-def costs_of(measured: Measured) -> Costs:
-    points = measured.points
+def costs_of(points: Sequence[Point]) -> Costs:
     return Costs(
         fitted(points, lambda point: point.client_us),
         fitted(points, lambda point: point.router_us),
@@ -158,63 +152,53 @@ def fleet(costs: Costs, plan: Plan, operations_per_s: float) -> Fleet:
     )
 
 
-def points_of(reports: Iterable[Report]) -> list[Point]:
+def points_of(cycles: Recorded, work: Recorded) -> list[Point]:
     """Return the medians of each concurrency level that was measured with one client process.
 
     With one process, a client's batch, a group request and a log entry all have the same size.
     """
-    loads: dict[int, list[Report]] = {}
-    for report in reports:
-        if report.spec.mode == Mode.CYCLE and report.spec.processes == 1 and report.work is not None:
-            loads.setdefault(report.spec.concurrency, []).append(report)
-
-    def median(values: Iterable[float | None]) -> float:
-        return round(statistics.median(value for value in values if value is not None), 3)
-
-    return [
-        Point(
-            at_once,
-            median(report.work.operations_per_entry if report.work else None for report in some),
-            median(report.cpu_us_per_cycle.client for report in some),
-            median(report.cpu_us_per_cycle.router for report in some),
-            median(report.cpu_us_per_cycle.nodes for report in some),
-            median(report.work.syncs if report.work else None for report in some),
-            median(report.work.written_bytes if report.work else None for report in some),
-        )
-        for at_once, some in sorted(loads.items())
+    columns = [work.numbers("operations/entry"), *map(cycles.numbers, ("CPU µs: client", "router", "nodes"))]
+    points = [
+        Point(*row) for processes, *row in zip(cycles.numbers("processes"), *columns, strict=True) if processes == 1
     ]
-
-
-def measured_of(path: Path) -> Measured:
-    reports = msgspec.json.decode(path.read_bytes(), type=list[Report])
-    points = points_of(reports)
     if len(points) < 2:
-        raise ValueError(f"{path} must have at least 2 concurrency levels with one client process, got {len(points)}")
-    machine = reports[0].machine
-    return Measured(f"make bench, commit {reports[0].commit}, {machine.cores} cores of {machine.processor}", points)
+        raise ValueError(f"there must be at least 2 concurrency levels with one client process, got {len(points)}")
+    return points
 
 
-def kept() -> Measured:
-    return msgspec.json.decode(KEPT.read_bytes(), type=Measured)
+def saved_points(results: Results) -> list[Point]:
+    return points_of(*map(results.benchmarks[BENCHMARK].table, (CYCLES, WORK)))
 
 
-def cost_table(measured: Measured) -> str:
-    costs = costs_of(measured)
+def bench_points(path: Path) -> list[Point]:
+    """Return the points of a JSON file from ``make bench``."""
+    return points_of(*map(Recorded.of, cycle_tables(msgspec.json.decode(path.read_bytes(), type=list[Report]))))
+
+
+def cost_table(points: Sequence[Point]) -> str:
+    costs = costs_of(points)
     tiers: list[tuple[str, Cost, Callable[[Point], float]]] = [
         ("client", costs.client, lambda point: point.client_us),
         ("router", costs.router, lambda point: point.router_us),
         ("three nodes", costs.nodes, lambda point: point.nodes_us),
     ]
-    at = " | ".join(f"batch of {point.operations_per_entry:,.0f}" for point in measured.points)
+    at = " | ".join(f"batch of {point.operations_per_entry:,.0f}" for point in points)
     lines = [f"| CPU µs | per operation | per message or entry | {at} |"]
-    lines.append("|---|" + "---:|" * (2 + len(measured.points)))
+    lines.append("|---|" + "---:|" * (2 + len(points)))
     for name, cost, of in tiers:
         seen = " | ".join(
-            f"{of(point) / OPERATIONS_PER_CYCLE:.1f} ({cost.of(point.operations_per_entry):.1f})"
-            for point in measured.points
+            f"{of(point) / OPERATIONS_PER_CYCLE:.1f} ({cost.of(point.operations_per_entry):.1f})" for point in points
         )
         lines.append(f"| {name} | {cost.each:.2f} | {cost.batch:.0f} | {seen} |")
-    return "\n".join([*lines, "", f"Source: {measured.source}."])
+    return "\n".join(lines)
+
+
+def core_table(points: Sequence[Point]) -> str:
+    """Return the rates that one core can serve in large batches. A leader has a third of the cost of three nodes."""
+    costs = costs_of(points)
+    parts = {"client": (costs.client, 1), "router": (costs.router, 1), "leader of one group": (costs.nodes, REPLICAS)}
+    rows = [[part, f"{round(1e6 * cores / cost.of(LARGE_BATCH), -4):,.0f}"] for part, (cost, cores) in parts.items()]
+    return Recorded("", 1, ["one core as", f"operations/s in batches of {LARGE_BATCH}"], rows).markdown()
 
 
 COLUMNS = (
@@ -223,8 +207,8 @@ COLUMNS = (
 )  # fmt: skip
 
 
-def fleet_table(measured: Measured, plan: Plan, rates: Sequence[float]) -> str:
-    costs = costs_of(measured)
+def fleet_table(points: Sequence[Point], plan: Plan = USUAL_PLAN, rates: Sequence[float] = RATES) -> str:
+    costs = costs_of(points)
     lines = [f"| {' | '.join(COLUMNS)} |", "|" + "---:|" * len(COLUMNS)]
     for rate in rates:
         of = fleet(costs, plan, rate)
@@ -236,22 +220,12 @@ def fleet_table(measured: Measured, plan: Plan, rates: Sequence[float]) -> str:
     return "\n".join(lines)
 
 
-def page_with(page: str, measured: Measured) -> str:
-    """Return the Markdown page with its tables recalculated from ``measured``."""
-    for name, table in (("costs", cost_table(measured)), ("fleet", fleet_table(measured, Plan(), RATES))):
-        before, begin, rest = page.partition(f"<!-- {name} -->\n")
-        _, end, after = rest.partition("<!-- end -->")
-        page = f"{before}{begin}{table}\n{end}{after}"
-    return page
-
-
 def parse_options(words: Sequence[str] | None) -> argparse.Namespace:
     parser = argparse.ArgumentParser(
         prog="python -m loadtests.capacity", description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
     parser.add_argument("--operations-per-s", type=float, nargs="+", default=RATES, help="the loads to plan for")
     parser.add_argument("--bench", type=Path, help="fit the model to this JSON file from make bench")
-    parser.add_argument("--keep", action="store_true", help="write capacity.json and docs/operations/capacity.md")
     for field in msgspec.structs.fields(Plan):
         option = f"--{field.name.replace('_', '-')}"
         parser.add_argument(
@@ -270,16 +244,13 @@ def parse_options(words: Sequence[str] | None) -> argparse.Namespace:
 def main(words: Sequence[str] | None = None) -> None:
     options = parse_options(words)
     try:
-        measured = measured_of(options.bench) if options.bench else kept()
+        points = bench_points(options.bench) if options.bench else saved_points(Results.load())
     except (OSError, ValueError) as error:
         sys.exit(str(error))
     plan = Plan(**{field.name: getattr(options, field.name) for field in msgspec.structs.fields(Plan)})
-    print(cost_table(measured))
+    print(cost_table(points))
     print()
-    print(fleet_table(measured, plan, options.operations_per_s))
-    if options.keep:
-        KEPT.write_bytes(msgspec.json.format(msgspec.json.encode(measured), indent=1) + b"\n")
-        PAGE.write_text(page_with(PAGE.read_text(), measured))
+    print(fleet_table(points, plan, options.operations_per_s))
 
 
 if __name__ == "__main__":

@@ -21,7 +21,6 @@ from multiprocessing.connection import Connection
 from urllib.parse import urlsplit
 
 import uvloop
-from rich.console import Console
 
 import holdfast
 import holdfast.admin
@@ -34,7 +33,7 @@ from holdfast.protocol.names import slot_of
 from holdfast_shard.formation import read_formation
 from loadtests.harness.local_agent import local_agent
 from loadtests.harness.servers import PeerFailed
-from loadtests.harness.tables import numbers, table_of
+from loadtests.harness.tables import numbers, show, table_of
 from loadtests.harness.workers import Child, RunFailed
 
 SHAPE = Shape(nodes=6, groups=4, replicas=3)
@@ -148,7 +147,7 @@ def report(usual: Phase, expiring: Phase, lost: Phase, options: argparse.Namespa
     for text, phase in rows.items():
         values = statistics.median(phase.times_ms), phase.p99_ms, max(phase.times_ms), phase.p99_ms / usual.p99_ms
         table.add_row(text, f"{len(phase.times_ms):,}", f"{phase.failed:,}", *(f"{value:.2f}" for value in values))
-    Console(width=160).print(table)
+    show(table)
     return lost.p99_ms < RATIO_MAX * usual.p99_ms and not any(phase.failed for phase in rows.values())
 
 

@@ -35,6 +35,7 @@ from holdfast.address import parse_url  # type: ignore[import-not-found]  # the 
 import holdfast
 from holdfast.cluster import LocalCluster, fetch_status
 from loadtests.harness.cpu import cpu_s
+from loadtests.harness.tables import numbers, show, table_of
 
 PACKAGES = ("holdfast", "holdfast_router", "holdfast_shard")
 TURN_S = 0.3
@@ -344,15 +345,18 @@ def width(rounds: list[list[float]]) -> float:
 
 
 def print_table(samples: dict[tuple[int, str], list[list[float]]]) -> None:
-    print("| callers | figure | old | new | new / old | 95 % interval |\n|---:|---|---:|---:|---:|---|")
+    table = table_of("The new side compared with the old side", ["figure"])
+    numbers(table, ("callers", "old", "new", "new / old", "95 % interval"))
     for (callers, name), rounds in samples.items():
         if name.startswith("traced"):
             old, new = map(statistics.fmean, zip(*rounds, strict=True))
-            compared = "|"
+            compared = ["", ""]
         else:
             old, new = map(statistics.geometric_mean, zip(*rounds, strict=True))
-            compared = "{:.3f} | {:.3f} to {:.3f}".format(*interval([after / before for before, after in rounds]))
-        print(f"| {callers:,} | {name} | {old:,.1f} | {new:,.1f} | {compared} |")
+            ratio, low, high = interval([after / before for before, after in rounds])
+            compared = [f"{ratio:.3f}", f"{low:.3f} to {high:.3f}"]
+        table.add_row(name, f"{callers:,}", f"{old:,.1f}", f"{new:,.1f}", *compared)
+    show(table)
 
 
 def main() -> None:

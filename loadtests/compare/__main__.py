@@ -14,17 +14,16 @@ import tempfile
 from pathlib import Path
 
 import msgspec
-from rich.console import Console
+
+from loadtests.harness.tables import Recorded, show
 
 from .chart import svg
 from .load_processes import LOAD_S_MAX
 from .peers import PEERS
-from .results import Comparison
+from .results import OURS, Comparison
 from .runner import Options, Run
-from .tables import show
-
-FILE_WIDTH = 260
-"""The console width when output is not a terminal. It is wide enough that no table row wraps."""
+from .summaries import best_table
+from .tables import tables
 
 
 def parse_options(words: list[str] | None) -> tuple[Options, argparse.Namespace]:
@@ -133,6 +132,13 @@ def measured(options: Options, keep: Path | None) -> Comparison:
     return run.found
 
 
+def foot(found: Comparison) -> str:
+    machine = found.machine
+    where = f"{machine.cores} cores of {machine.processor}, servers and clients on one machine"
+    runs = f"{found.repetitions} repetitions of {found.seconds:g} s, {found.at[:10]}"
+    return f"{where}; {runs}; Holdfast {found.servers.get(OURS, 'not measured')}"
+
+
 def main(words: list[str] | None = None) -> None:
     options, chosen = parse_options(words)
     # Turn SIGTERM into SystemExit, so that the servers are stopped.
@@ -142,11 +148,10 @@ def main(words: list[str] | None = None) -> None:
     else:
         found = measured(options, chosen.json)
     titles = {name: peer.title for name, peer in PEERS.items()}
-    console = Console() if sys.stdout.isatty() else Console(width=FILE_WIDTH)
-    show(found, titles, console)
+    show(*tables(found, titles))
     if chosen.chart:
         chosen.chart.parent.mkdir(parents=True, exist_ok=True)
-        chosen.chart.write_text(svg(found, titles))
+        chosen.chart.write_text(svg(Recorded.of(best_table(found, titles)), foot(found)))
 
 
 if __name__ == "__main__":

@@ -41,14 +41,12 @@ from holdfast_router.http.connection import IDLE_S
 from loadtests.harness.cpu import CpuMeter
 from loadtests.harness.cycles import CycleLog, SdkLocks, TaskClient, lock_names, run_cycles
 from loadtests.harness.spread import Spread
-from loadtests.harness.tables import figure, integer_median, numbers, table_of
+from loadtests.harness.tables import figure, integer_median, numbers, show, table_of
 
 CONNECTIONS = (1, 16, 64)
 BATCHES = (1, 4)
 BATCH = 100
 WARM_UP_S = 0.5
-FILE_WIDTH = 240
-"""The console width when output is not a terminal. It is wide enough that no table row wraps."""
 
 BARE, HTTP, BATCHED, SDK = "bare", "http", "batch", "sdk"
 
@@ -259,10 +257,7 @@ def main(words: Sequence[str] | None = None) -> None:
                     options.json.write_bytes(msgspec.json.format(msgspec.json.encode(rounds), indent=1))
     except ClusterError as error:
         sys.exit(str(error))
-    console = Console() if sys.stdout.isatty() else Console(width=FILE_WIDTH)
-    for table in (one_by_one_table(rounds, options.connections), batch_table(rounds, options.batches)):
-        if table.row_count:
-            console.print(table)
+    show(one_by_one_table(rounds, options.connections), batch_table(rounds, options.batches))
 
 
 def spread_of(rounds: Sequence[Sequence[Measured]], value: Callable[..., float], *named: tuple[str, int]) -> Spread:

@@ -22,7 +22,7 @@ from .peers.base import Fault, Kind, Peer, PeerFailed, Shape
 
 FAIL_OVER_WORKERS = 16
 BEFORE_FAULT_S = 1.0
-AFTER_FAULT_S = 10.0
+AFTER_FAULT_S = {Fault.KILL: 5.0, Fault.STOP: 10.0}
 
 
 class Cell(msgspec.Struct, frozen=True, order=True):
@@ -129,7 +129,7 @@ class Bench:
             time.sleep(self._warm_up_s + BEFORE_FAULT_S)
             fault_at = time.monotonic()
             self._peer.fail_leader(number, fault)
-            time.sleep(AFTER_FAULT_S)
+            time.sleep(AFTER_FAULT_S[fault])
             every = loaders.collect(fault_at - BEFORE_FAULT_S, time.monotonic())
         self._peer.restore()
         return gap_of([granted for timings in every for granted in timings.granted], fault_at)

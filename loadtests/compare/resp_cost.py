@@ -20,7 +20,6 @@ from urllib.parse import urlsplit
 import uvloop
 from redis.asyncio import Redis
 from redis.lock import Lock
-from rich.console import Console
 from rich.table import Table
 
 from holdfast.cluster import ClusterError, LocalCluster
@@ -29,10 +28,10 @@ from holdfast.locust._results import TTL_MS
 from loadtests.harness.cycles import TaskClient
 from loadtests.harness.leaders import log_entries
 from loadtests.harness.spread import Spread
-from loadtests.harness.tables import figure, integer_median, numbers, span, table_of
+from loadtests.harness.tables import figure, integer_median, numbers, show, span, table_of
 
 from .clients.redis_py import RedisPy
-from .http_cost import CONNECTIONS, FILE_WIDTH, AcquireAndRelease, Measured, Target, measure
+from .http_cost import CONNECTIONS, AcquireAndRelease, Measured, Target, measure
 
 
 class MinimalRedis:
@@ -186,8 +185,7 @@ def main(words: Sequence[str] | None = None) -> None:
                 rows.reverse()  # so that drift over time favours no client
     except ClusterError as error:
         sys.exit(str(error))
-    console = Console() if sys.stdout.isatty() else Console(width=FILE_WIDTH)
-    console.print(cost_table(repetitions))
+    show(cost_table(repetitions))
 
 
 if __name__ == "__main__":

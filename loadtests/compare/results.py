@@ -147,7 +147,7 @@ def _ratio(found: Comparison, ours: Sequence[Cycles], peer: str, kind: str) -> R
         spreads = {}
         for concurrency in sorted({cycles.cell.concurrency for cycles in theirs}):
             pick = (concurrency, apart)
-            one, other = (best_of(_shaped(side, *pick), figure, least=least) for side in (ours, theirs))
+            one, other = (best_of(shaped(side, *pick), figure, least=least) for side in (ours, theirs))
             if spread := Spread.of(_divided(one, other)):
                 spreads[concurrency] = spread
         return spreads
@@ -181,7 +181,7 @@ def best_of(
     return rows
 
 
-def _shaped(cells: Sequence[Cycles], concurrency: int, apart: bool) -> list[Cycles]:
+def shaped(cells: Sequence[Cycles], concurrency: int, apart: bool) -> list[Cycles]:
     return [cycles for cycles in cells if (cycles.cell.concurrency, cycles.cell.apart) == (concurrency, apart)]
 
 

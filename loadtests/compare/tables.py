@@ -1,37 +1,38 @@
-"""Print the results of a comparison as Markdown tables."""
+"""Show the full results of a comparison as Markdown tables."""
 
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 
-from rich.console import Console
 from rich.table import Table
 
 from loadtests.harness.servers import Fault
 from loadtests.harness.spread import Spread
-from loadtests.harness.tables import figure, integer_median, numbers, span, table_of
+from loadtests.harness.tables import figure, integer_median, numbers, span, table_of, with_span
 
 from .measuring import Sample
 from .peers.etcd import Etcd
 from .peers.redis import RedisInMemory
 from .peers.zookeeper import ZooKeeper
 from .results import OURS, Comparison, Cycles, Ratio, acquire_p50_ms, by_peer, cpu_us, ratios, throughput
+from .summaries import summaries
 
 
-def show(found: Comparison, titles: Mapping[str, str], console: Console) -> None:
-    """Print all tables that have rows. ``titles`` maps the name of each peer to its display title."""
-    tables = [
+def tables(found: Comparison, titles: Mapping[str, str]) -> list[Table]:
+    """Return all tables. ``titles`` maps the name of each peer to its display title."""
+    skipped = table_of("Skipped", ["reason"])
+    for line in found.left_out:
+        skipped.add_row(" ".join(line.split()))
+    return [
         cycles_table([cycles for cycles in found.cycles if not cycles.cell.alone], titles),
         hand_off_table(found, titles),
+        fail_over_table(found, titles),
+        ratio_table(ratios(found), titles),
+        alone_table(found, titles),
+        layout_table(found),
+        *summaries(found, titles),
+        skipped,
     ]
-    tables += [fail_over_table(found, titles), ratio_table(ratios(found), titles), alone_table(found, titles)]
-    tables.append(layout_table(found))
-    for table in tables:
-        if table.row_count:
-            console.print(table)
-            console.print()
-    for line in found.left_out:
-        console.print(f"skipped: {line}", highlight=False)
 
 
 def cycles_table(cells: Sequence[Cycles], titles: Mapping[str, str]) -> Table:
@@ -88,7 +89,7 @@ def alone_table(found: Comparison, titles: Mapping[str, str]) -> Table:
 
 def layout_table(found: Comparison) -> Table:
     """Return Holdfast's rate in each layout of single-caller processes, divided by the rates of the other services."""
-    title = "Holdfast with one process per caller and no work; medians over the turns (min to max)"
+    title = "Holdfast's rate as a multiple of the other services' rates, with one process per caller"
     peers = {"redis-py": RedisInMemory.name, "etcd": Etcd.name, "kazoo": ZooKeeper.name}
     table = table_of(title, ["client", "names"])
     numbers(table, ["processes"], [f"vs {name}" for name in peers], ("wake-ups per cycle", "entries per cycle"))
@@ -99,7 +100,7 @@ def layout_table(found: Comparison) -> Table:
             cycles.kind.removesuffix(", a process each"),
             "used once" if cycles.cell.once else "reused",
             str(cycles.cell.processes),
-            *("" if spread is None else f"{figure(spread, 2)} ({span(spread, 2)})" for spread in spreads),
+            *(with_span(spread, 2) for spread in spreads),
             figure(cycles.spread(lambda sample: sample.wake_ups), 2),
             figure(cycles.spread(lambda sample: sample.entries), 2),
         )

@@ -9,16 +9,14 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from types import ModuleType
 
-from rich.console import Console
-
 from holdfast.cluster import LocalCluster, Shape
+from loadtests.harness.tables import show
 from loadtests.harness.workers import RunFailed
 from tests.chaos.cluster import ChaosCluster
 
 from . import claims, leader, lock_sets, once, tree
 from .report import Report
 
-FILE_WIDTH = 200
 BROKEN_SHOWN = 20
 OPTION_HELP = {
     "windows": "number of windows to check",
@@ -71,11 +69,9 @@ def parse_options(words: Sequence[str] | None) -> argparse.Namespace:
     return parser.parse_args(words)
 
 
-def show(report: Report) -> int:
+def conclude(report: Report) -> int:
     """Print the tables and the violations, and return the exit code."""
-    console = Console() if sys.stdout.isatty() else Console(width=FILE_WIDTH)
-    for table in report.tables:
-        console.print(table)
+    show(*report.tables)
     for line in report.broken[:BROKEN_SHOWN]:
         print(f"BROKEN: {line}")
     print(f"Violated guarantees: {len(report.broken)}")
@@ -87,7 +83,7 @@ def main(words: Sequence[str] | None = None) -> int:
     measure, make_cluster = options.pop("measure"), options.pop("cluster")
     try:
         with make_cluster() as cluster:
-            return show(measure(cluster, **options))
+            return conclude(measure(cluster, **options))
     except RunFailed as error:
         print(f"error: {error}", file=sys.stderr)
         return 1

@@ -1,4 +1,4 @@
-"""Measure how a local cluster scales. Prints a summary to standard error, and JSON to standard output.
+"""Measure how a local cluster scales. Prints a table to standard error, and JSON to standard output.
 
 Run nothing else on the machine. The compared variants take turns, but other load still distorts the results.
 """
@@ -6,14 +6,15 @@ Run nothing else on the machine. The compared variants take turns, but other loa
 from __future__ import annotations
 
 import argparse
-import sys
 from collections.abc import Callable, Sequence
 from typing import Protocol
 
 import msgspec
 import uvloop
+from rich.table import Table
 
 from holdfast.cluster import LocalCluster
+from loadtests.harness.tables import show
 
 from .agent import behind_agent
 from .cycle_cost import by_groups, by_locks
@@ -56,7 +57,7 @@ OPTION_HELP = {
 
 class Figures(Protocol):
     @property
-    def line(self) -> str:
+    def table(self) -> Table:
         """A short summary of the results."""
 
 
@@ -152,7 +153,7 @@ IN_ONE_CLUSTER: dict[str, Callable[[LocalCluster, argparse.Namespace], Figures]]
 
 def main(words: Sequence[str] | None = None) -> None:
     figures = measured(parse_options(words))
-    print(figures.line, file=sys.stderr)
+    show(figures.table, stderr=True)
     print(msgspec.json.format(msgspec.json.encode(figures), indent=1).decode())
 
 

@@ -9,6 +9,7 @@ from contextlib import ExitStack, closing, suppress
 from multiprocessing.connection import Connection
 
 import msgspec
+from rich.table import Table
 
 import holdfast.sync
 from holdfast.cluster import LocalCluster
@@ -16,6 +17,7 @@ from holdfast.protocol.agent import IDLE_LOCKS
 from loadtests.harness.cpu import CpuMeter
 from loadtests.harness.local_agent import local_agent
 from loadtests.harness.spread import Spread
+from loadtests.harness.tables import facts, with_span
 
 from .holders import HoldersFailed
 from .idle_locks import IdleLocks, idle_locks
@@ -46,17 +48,23 @@ class BehindAgent(msgspec.Struct, frozen=True):
     reused: IdleLocks
 
     @property
-    def line(self) -> str:
+    def table(self) -> Table:
         empty, holding = (used["router"] + used["nodes"] for used in (self.empty, self.holding))
-        line = (
-            f"{self.processes} idle processes with {self.locks_each} locks of {self.ttl_s:g} s each: "
-            f"router and nodes {holding:.2f} % of a core, {empty:.2f} without clients ({holding - empty:+.2f}); "
-            f"agent {self.holding['agent']:.2f}; {self.still_held:,} still held"
+        reused, kills = self.reused, len(self.next_ms)
+        return facts(
+            f"{self.processes} idle processes hold {self.locks_each} locks each, with a TTL of {self.ttl_s:g} s",
+            {
+                "CPU of the router and the nodes": f"{holding:.2f} % of a core",
+                "the same without clients": f"{empty:.2f} % of a core",
+                "CPU of the agent": f"{self.holding['agent']:.2f} % of a core",
+                "locks still held at the end": f"{self.still_held:,}",
+                f"from kill -9 to the next holder, {kills} kills": f"{with_span(Spread.of(self.next_ms), 1)} ms",
+                "memory of another agent without idle locks": f"{reused.empty_mb:.0f} MB",
+                f"its memory with {reused.idle:,} idle locks": f"{reused.full_mb:.0f} MB",
+                "its memory after a reload": f"{reused.reloaded_mb:.0f} MB",
+                "idle locks that it granted by itself after the reload": f"{reused.granted_here:,}",
+            },
         )
-        if took := Spread.of(self.next_ms):
-            line += f"; from kill -9 to the next holder: median {took.median:.1f} ms, max {took.max:.1f} ms"
-            line += f" of {len(self.next_ms)}"
-        return f"{line}\n{self.reused.line}"
 
 
 def _hold(line: Connection, url: str, api_key: str, names: Sequence[str], ttl_s: float) -> None:

@@ -5,11 +5,13 @@ from __future__ import annotations
 import time
 
 import msgspec
+from rich.table import Table
 
 from holdfast.bench import Mode, Report, Spec, measure
 from holdfast.cluster import LocalCluster
 from holdfast.cluster.forming import Shape
 from loadtests.harness.spread import Spread
+from loadtests.harness.tables import numbers, table_of, with_span
 
 from .holders import Holders
 from .usage import Cores, Usage, memory_mib
@@ -40,18 +42,17 @@ class CostByLevel(msgspec.Struct, frozen=True):
     """A repeat of the first level at the end. It shows how much the speed of the machine has drifted."""
 
     @property
-    def line(self) -> str:
-        costs = ", ".join(f"{_median(level)} at {level.of:,}" for level in self.levels)
-        if self.again is None:
-            return f"CPU µs per cycle by {self.what}: {costs}"
-        again = f"{self.again.of:,} again at the end {_median(self.again)}"
-        moved = any(level.leaders != self.again.leaders for level in self.levels)
-        doubt = "; LEADERS MOVED, which also changes the cost: measure again" if moved else ""
-        return f"CPU µs per cycle by {self.what}: {costs}; {again}{doubt}"
-
-
-def _median(level: Level) -> str:
-    return f"{level.cpu_us.median:.1f}" if level.cpu_us else "?"
+    def table(self) -> Table:
+        title = f"Cost of a cycle by {self.what}"
+        if self.again is not None and any(level.leaders != self.again.leaders for level in self.levels):
+            title += "; LEADERS MOVED, which also changes the cost: measure again"
+        table = table_of(title, [])
+        numbers(table, (self.what, "CPU µs per cycle"))
+        for level in self.levels:
+            table.add_row(f"{level.of:,}", with_span(level.cpu_us, 1))
+        if self.again is not None:
+            table.add_row(f"{self.again.of:,} again at the end", with_span(self.again.cpu_us, 1))
+        return table
 
 
 def measured(cluster: LocalCluster, of: int, concurrency: int, repetitions: int, seconds: float) -> Level:
@@ -103,9 +104,12 @@ class Groups(msgspec.Struct, frozen=True):
     """The cores that one idle node uses, by number of groups."""
 
     @property
-    def line(self) -> str:
-        idle = ", ".join(f"{100 * cores:.2f} % of a core with {groups}" for groups, cores in self.idle_node.items())
-        return f"{self.cost.line}; an idle node: {idle}"
+    def table(self) -> Table:
+        table = table_of(f"Cost of a cycle and of an idle node by {self.cost.what}", [])
+        numbers(table, ("groups", "CPU µs per cycle", "idle node, of a core"))
+        for level in self.cost.levels:
+            table.add_row(str(level.of), with_span(level.cpu_us, 1), f"{100 * self.idle_node[level.of]:.2f} %")
+        return table
 
 
 def by_groups(levels: list[int], repetitions: int, seconds: float, idle_s: float, nodes: int) -> Groups:

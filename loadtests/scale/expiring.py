@@ -5,9 +5,11 @@ from __future__ import annotations
 import time
 
 import msgspec
+from rich.table import Table
 
 from holdfast.cluster import LocalCluster
 from loadtests.harness.spread import Spread
+from loadtests.harness.tables import facts, with_span
 
 from .holders import Holders
 from .probe import Observation, Probe
@@ -41,10 +43,11 @@ class Expiring(msgspec.Struct, frozen=True):
     """The number of locks that were still held at the end. The result is valid only if all the leases have expired."""
 
     @property
-    def line(self) -> str:
-        ratio = self.p99_ratio
-        text = f"{ratio.median:.2f} ({ratio.min:.2f} to {ratio.max:.2f})" if ratio else "unknown"
-        return f"{self.leases:,} leases expire within a second: the p99 of other callers is {text} times its baseline"
+    def table(self) -> Table:
+        return facts(
+            f"{self.leases:,} leases expire within a second",
+            {"p99 of other callers, as a multiple of its baseline": with_span(self.p99_ratio, 2)},
+        )
 
 
 def expiring(cluster: LocalCluster, count: int, rounds: int) -> Expiring:

@@ -19,6 +19,7 @@ import httpx
 import msgspec
 import psutil
 import uvloop
+from rich.table import Table
 
 import holdfast
 import holdfast.admin
@@ -28,6 +29,7 @@ from holdfast.v1.locks_pb2 import WatchRequest
 from holdfast.v1.locks_pb2_grpc import LockServiceStub
 from loadtests.harness.cpu import CpuMeter, cpu_s
 from loadtests.harness.local_agent import local_agent
+from loadtests.harness.tables import numbers, table_of
 
 FACTOR = 10
 ONE_NODE = Shape(nodes=1, groups=4, replicas=1)
@@ -47,19 +49,18 @@ class Step(msgspec.Struct, frozen=True):
     sizes: tuple[int, int]
     costs: tuple[float, float]
 
-    @property
-    def line(self) -> str:
-        return (
-            f"{self.what}, {self.sizes[0]:,} and {self.sizes[1]:,}: {self.costs[0]:g} and {self.costs[1]:g} {self.unit}"
-        )
-
 
 class Growth(msgspec.Struct, frozen=True):
     steps: list[Step]
 
     @property
-    def line(self) -> str:
-        return "; ".join(step.line for step in self.steps)
+    def table(self) -> Table:
+        table = table_of(f"Cost of work at a usual size and at {FACTOR} times that size", ["work", "unit"])
+        numbers(table, ("usual size", "cost", "large size", "cost"))
+        for step in self.steps:
+            pairs = zip(step.sizes, step.costs, strict=True)
+            table.add_row(step.what, step.unit, *(text for size, cost in pairs for text in (f"{size:,}", f"{cost:g}")))
+        return table
 
 
 def growth(names: int, locks: int, tenants: int, groups: int) -> Growth:

@@ -42,13 +42,6 @@ class IdleLocks(msgspec.Struct, frozen=True):
     reloaded_mb: float
     granted_here: int
 
-    @property
-    def line(self) -> str:
-        return (
-            f"agent memory: {self.full_mb:.0f} MB with {self.idle:,} idle locks, {self.empty_mb:.0f} MB without, "
-            f"{self.reloaded_mb:.0f} MB after a reload; {self.granted_here:,} then granted by the agent itself"
-        )
-
 
 def agent_counts(url: str) -> dict[str, Any]:
     """Return the agent's status for its only API key."""

@@ -7,8 +7,10 @@ import time
 from collections.abc import Callable
 
 import msgspec
+from rich.table import Table
 
 from holdfast.cluster import LocalCluster
+from loadtests.harness.tables import facts
 
 from .holders import Holders
 from .probe import Observation, Probe
@@ -52,13 +54,22 @@ class Million(msgspec.Struct, frozen=True):
     memory_mib: dict[str, float]
 
     @property
-    def line(self) -> str:
-        pauses = {"filling": self.filling, "held": self.held, "snapshots": self.pressed}
-        text = ", ".join(f"{name} {each.pause_ms:g} ms" for name, each in pauses.items())
-        empty = f"nothing held: {self.empty.pause_ms:g} ms, under the same load {self.pressed_empty.pause_ms:g} ms"
-        return (
-            f"{self.locks:,} locks held, acquired in {self.seconds_to_acquire:g} s; {self.snapshots} snapshots up to "
-            f"{self.snapshot_mib:g} MiB; {self.still_held:,} still held; longest pause: {text} ({empty})"
+    def table(self) -> Table:
+        pauses = {
+            "without held locks": self.empty,
+            "without held locks, under the load that forces snapshots": self.pressed_empty,
+            "while the locks are acquired": self.filling,
+            "while they are held": self.held,
+            f"while {self.snapshots} snapshots of up to {self.snapshot_mib:g} MiB are written": self.pressed,
+        }
+        return facts(
+            f"{self.locks:,} locks held in sessions",
+            {
+                "time to acquire them": f"{self.seconds_to_acquire:g} s",
+                **{f"another caller's longest pause {when}": f"{each.pause_ms:g} ms" for when, each in pauses.items()},
+                "memory of the largest process": f"{max(self.memory_mib.values()):,.0f} MiB",
+                "locks still held at the end": f"{self.still_held:,}",
+            },
         )
 
 

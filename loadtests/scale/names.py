@@ -6,9 +6,11 @@ import asyncio
 from collections.abc import Iterator
 
 import msgspec
+from rich.table import Table
 
 import holdfast
 from holdfast.cluster import LocalCluster
+from loadtests.harness.tables import facts
 
 from .usage import memory_mib
 
@@ -24,10 +26,9 @@ class Names(msgspec.Struct, frozen=True):
     held_afterwards: int
 
     @property
-    def line(self) -> str:
-        largest = {when: max(of.values()) for when, of in self.memory_mib.items()}
-        text = ", ".join(f"{mib:g} MiB {when}" for when, mib in largest.items())
-        return f"{self.names:,} names, twice: the largest process has {text}; {self.held_afterwards} held afterwards"
+    def table(self) -> Table:
+        memory = {f"largest process, {when}": f"{max(of.values()):g} MiB" for when, of in self.memory_mib.items()}
+        return facts(f"Two rounds of {self.names:,} names", {**memory, "held afterwards": str(self.held_afterwards)})
 
 
 async def names(cluster: LocalCluster, count: int) -> Names:

@@ -14,6 +14,7 @@ import time
 from collections import Counter
 
 import msgspec
+from rich.table import Table
 
 import holdfast
 from holdfast.admin import Admin
@@ -21,6 +22,7 @@ from holdfast.bench.work import OPERATIONS_PER_CYCLE
 from holdfast.cluster import LocalCluster, Shape
 from loadtests.capacity import Plan
 from loadtests.harness.cpu import CpuMeter
+from loadtests.harness.tables import numbers, table_of
 
 NAMES_PER_GROUP = 100
 """The names of one wave in each group. The capacity model assumes log entries of this size."""
@@ -46,13 +48,19 @@ class Level(msgspec.Struct, frozen=True):
         return math.ceil(max(self.cpu_us) * self.nodes / Plan().busy)
 
     @property
-    def row(self) -> str:
+    def row(self) -> list[str]:
         total, busiest = sum(self.cpu_us), max(self.cpu_us)
-        return (
-            f"| {self.nodes} | {total / self.nodes:.2f} | {busiest:.2f} | {100 * busiest / total:.1f} % | {total:.1f} "
-            f"| {self.operations_per_s:,} | {self.operations_per_entry:.0f} | {100 * self.idle_cores:.1f} % "
-            f"| {self.nodes_for_a_million} |"
-        )
+        return [
+            str(self.nodes),
+            f"{total / self.nodes:.2f}",
+            f"{busiest:.2f}",
+            f"{100 * busiest / total:.1f} %",
+            f"{total:.1f}",
+            f"{self.operations_per_s:,}",
+            f"{self.operations_per_entry:.0f}",
+            f"{100 * self.idle_cores:.1f} %",
+            str(self.nodes_for_a_million),
+        ]
 
 
 class Spreading(msgspec.Struct, frozen=True):
@@ -60,12 +68,13 @@ class Spreading(msgspec.Struct, frozen=True):
     levels: list[Level]
 
     @property
-    def line(self) -> str:
-        heading = (
-            "| nodes | mean node, µs | busiest node, µs | its share | all nodes, µs | operations/s "
-            "| operations per entry | idle node, of a core | nodes for a million operations/s |"
-        )
-        return "\n".join([heading, "|" + "---:|" * 9, *(level.row for level in self.levels)])
+    def table(self) -> Table:
+        table = table_of(f"Each node's CPU time per operation of a cluster with {self.groups} groups", [])
+        numbers(table, ("nodes", "mean node, µs", "busiest node, µs", "its share", "all nodes, µs", "operations/s"))
+        numbers(table, ("operations per entry", "idle node, of a core", "nodes for a million operations/s"))
+        for level in self.levels:
+            table.add_row(*level.row)
+        return table
 
 
 async def leaders_once_even(admin: Admin, limit_s: float) -> list[int]:

@@ -10,10 +10,12 @@ from functools import partial
 from random import Random
 
 import msgspec
+from rich.table import Table
 
 import holdfast.sync
 from holdfast.cluster import LocalCluster
 from loadtests.harness.local_agent import local_agent
+from loadtests.harness.tables import facts
 
 from .idle_locks import THREADS, agent_counts
 
@@ -47,10 +49,14 @@ class Reuse(msgspec.Struct, frozen=True):
     shared: Share
 
     @property
-    def line(self) -> str:
-        return (
-            f"granted by the agent itself: {self.in_turn} with {self.count:,} names in turn, and {self.shared} when "
-            f"{self.processes} processes share {SHARED_NAMES} names with {WORK_S * 1000:.0f} ms of work"
+    def table(self) -> Table:
+        shared = f"{self.processes} processes share {SHARED_NAMES} names with {WORK_S * 1000:.0f} ms of work"
+        return facts(
+            "Grants that an agent makes without contacting the cluster",
+            {
+                f"{self.count:,} names in turn, after the second use of each": str(self.in_turn),
+                f"{shared}, from the first use": str(self.shared),
+            },
         )
 
 

@@ -12,11 +12,13 @@ import subprocess
 import sys
 
 import msgspec
+from rich.table import Table
 
 from holdfast._util.extensions import PURE_VARIABLE, is_extension
 from holdfast.protocol.frames import Kind, OperationBatch, Options, QuotaShare, Stamped, encode
 from holdfast.protocol.limits import QUOTA_MAX, SLOTS
 from holdfast.protocol.names import slot_of
+from loadtests.harness.tables import numbers, table_of
 
 from .usage import own_memory
 
@@ -40,12 +42,13 @@ class Memory(msgspec.Struct, frozen=True):
     every: list[Rows]
 
     @property
-    def line(self) -> str:
-        return "a held lock in a replica: " + "; ".join(
-            f"{rows.plain_bytes} bytes with its own lease, {rows.session_bytes} in a session "
-            f"({'compiled' if rows.compiled else 'pure'}, {rows.locks:,} held)"
-            for rows in self.every
-        )
+    def table(self) -> Table:
+        table = table_of("Memory of a held lock in a replica", ["build"])
+        numbers(table, ("locks held", "bytes with its own lease", "bytes in a session"))
+        for rows in self.every:
+            counts = (f"{count:,}" for count in (rows.locks, rows.plain_bytes, rows.session_bytes))
+            table.add_row("compiled" if rows.compiled else "pure Python", *counts)
+        return table
 
 
 def memory(count: int) -> Memory:

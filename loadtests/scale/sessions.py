@@ -5,8 +5,10 @@ from __future__ import annotations
 import time
 
 import msgspec
+from rich.table import Table
 
 from holdfast.cluster import LocalCluster
+from loadtests.harness.tables import facts
 
 from .holders import Holders
 from .usage import Cores, Usage, memory_mib
@@ -27,12 +29,14 @@ class Sessions(msgspec.Struct, frozen=True):
     memory_mib: dict[str, float]
 
     @property
-    def line(self) -> str:
-        cores = self.cores
-        return (
-            f"{self.sessions:,} sessions of {self.ttl_s:g} s in {self.processes} processes: "
-            f"{100 * cores.total:.1f} % of a core (clients {100 * cores.clients:.1f}, router {100 * cores.router:.1f}, "
-            f"nodes {100 * cores.nodes:.1f}); {self.still_held:,} still held after {self.kept_s:g} s"
+    def table(self) -> Table:
+        cores = {"clients": self.cores.clients, "router": self.cores.router, "nodes": self.cores.nodes}
+        return facts(
+            f"{self.sessions:,} idle sessions with one lock each and a TTL of {self.ttl_s:g} s",
+            {
+                **{f"CPU of the {part}": f"{100 * used:.1f} % of a core" for part, used in cores.items()},
+                f"locks still held after {self.kept_s:g} s": f"{self.still_held:,}",
+            },
         )
 
 

@@ -16,12 +16,14 @@ from multiprocessing.connection import Connection
 
 import msgspec
 import uvloop
+from rich.table import Table
 
 import holdfast
 from holdfast.cluster import LocalCluster
 from holdfast.cluster.forming import Shape
 from loadtests.harness.cpu import cpu_s
 from loadtests.harness.spread import Spread
+from loadtests.harness.tables import numbers, table_of, with_span
 
 LOADS = ((1, 1024), (8, 16))
 """The numbers of client processes and of tasks in each process."""
@@ -71,9 +73,13 @@ class Sharding(msgspec.Struct, frozen=True):
     loads: list[Load]
 
     @property
-    def line(self) -> str:
-        ratios = ", ".join(f"{load.ratio.median:.2f} for {load.processes} x {load.tasks:,}" for load in self.loads)
-        return f"CPU per cycle with {self.many} groups / with {self.few} groups, by processes x tasks: {ratios}"
+    def table(self) -> Table:
+        table = table_of(f"CPU time per cycle with {self.few} and with {self.many} groups", [])
+        numbers(table, ("processes", "tasks in each", f"µs with {self.few}", f"µs with {self.many}", "ratio"))
+        for load in self.loads:
+            costs = (f"{cost.clients + cost.router + cost.nodes:.1f}" for cost in (load.few, load.many))
+            table.add_row(str(load.processes), f"{load.tasks:,}", *costs, with_span(load.ratio, 2))
+        return table
 
 
 async def _take_turns(url: str, api_key: str, orders: Connection) -> None:

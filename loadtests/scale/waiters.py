@@ -8,11 +8,13 @@ import time
 from collections.abc import Callable
 
 import msgspec
+from rich.table import Table
 
 import holdfast
 from holdfast.bench.report import Quantiles, quantiles
 from holdfast.cluster import LocalCluster
 from loadtests.harness.spread import Spread
+from loadtests.harness.tables import facts, with_span
 
 from .usage import Usage
 
@@ -42,13 +44,15 @@ class Waiters(msgspec.Struct, frozen=True):
     """The results of a long run in which each client has its own connection."""
 
     @property
-    def line(self) -> str:
-        spread = self.long.grants_max / self.long.grants_min - 1 if self.long.grants_min else float("inf")
-        ratio = f"{self.cost_of_many.median:.2f}" if self.cost_of_many else "?"
-        return (
-            f"{self.many[0].waiters:,} waiters: a hand-off costs {ratio} of what it costs with {self.few[0].waiters}; "
-            f"{self.long.waiters} clients got {self.long.grants_min:,} to {self.long.grants_max:,} turns "
-            f"each ({100 * spread:.1f} % apart)"
+    def table(self) -> Table:
+        few, many, long = self.few[0].waiters, self.many[0].waiters, self.long
+        return facts(
+            "Many waiters for one lock",
+            {
+                f"CPU µs per hand-off with {few:,} waiters": with_span(Spread.of(each.cpu_us for each in self.few)),
+                f"the cost with {many:,} waiters, as a multiple of that": with_span(self.cost_of_many, 2),
+                f"grants to each of {long.waiters} clients": f"{long.grants_min:,} to {long.grants_max:,}",
+            },
         )
 
 

@@ -15,12 +15,11 @@ import time
 from multiprocessing.connection import Connection
 
 import uvloop
-from rich.console import Console
 
 import holdfast
 import holdfast.admin
 from holdfast.cluster import LocalCluster
-from loadtests.harness.tables import numbers, table_of
+from loadtests.harness.tables import numbers, show, table_of
 from loadtests.harness.workers import Child, RunFailed
 
 from .loads import FREE, LOADS, Tenant
@@ -105,7 +104,7 @@ def measure(cluster: LocalCluster, names: list[str], seconds: float) -> bool:
     for text, times in zip(["Do nothing.", *(LOADS[name].__doc__ for name in names)], [baseline, *loaded], strict=True):
         row = statistics.median(times), p99(times), times[-1], p99(times) / p99(baseline)
         table.add_row(text, *(f"{value:.2f}" for value in row))
-    Console(width=160).print(table)
+    show(table)
     return all(p99(times) <= RATIO_MAX * p99(baseline) for times in loaded)
 
 

@@ -3,7 +3,7 @@
 Run ``python -m loadtests.tenants.overload [--seconds 60]``. The command prints one JSON object with the medians of
 several rounds. Goodput counts the cycles that complete within the caller's timeout, where a cycle is a batch of
 acquires and their releases. CPU time covers the router and the nodes. Each overload is compared with the mean of the
-peaks measured before and after it.
+peaks measured before and after it. A table of the main results goes to standard error.
 """
 
 from __future__ import annotations
@@ -16,12 +16,16 @@ import sys
 import time
 from dataclasses import dataclass
 from math import inf
+from typing import Any
 
 import psutil
 import uvloop
+from rich.table import Table
 
 from holdfast.cluster import LocalCluster
 from loadtests.harness.cpu import CpuMeter
+from loadtests.harness.spread import Spread
+from loadtests.harness.tables import figure, numbers, show, table_of
 
 from .frame_line import FrameLine, Tally
 
@@ -191,12 +195,28 @@ async def run(cluster: LocalCluster, options: argparse.Namespace) -> dict[str, o
             peak = await load.peak(options.peak_seconds, at_once)
             rounds.append(await overload(load, peak, at_once, obeys, options))
             print(json.dumps({name: rounds[-1]}), file=sys.stderr, flush=True)
-        figures = ("goodput_per_cpu_of_peak", "goodput_of_peak", "recovery_s")
-        medians = {figure: statistics.median(each[figure] for each in rounds) for figure in figures}
+        keys = ("goodput_per_cpu_of_peak", "goodput_of_peak", "recovery_s")
+        medians = {key: statistics.median(each[key] for each in rounds) for key in keys}
         found[name] = {"median": medians, "rounds": rounds}
     for line in load.lines:
         line.close()
     return found
+
+
+def overload_table(found: dict[str, Any], times: float) -> Table:
+    table = table_of(f"{found['lines']} connections offer {times:g} times the peak load", ["clients"])
+    numbers(table, ("goodput / peak", "per CPU second", "recovery, s", "accepted acquire p50 ms", "p99 ms"))
+    numbers(table, ("rejected releases", "largest process, MiB"))
+    for name in ("obeying", "ignoring"):
+        medians, phases = found[name]["median"], [each["overload"] for each in found[name]["rounds"]]
+        table.add_row(
+            f"{name} Retry-After",
+            *(f"{medians[key]:.2f}" for key in ("goodput_of_peak", "goodput_per_cpu_of_peak", "recovery_s")),
+            *(figure(Spread.of(phase[key] for phase in phases), 0) for key in ("acquire_p50_ms", "acquire_p99_ms")),
+            f"{sum(sum(phase['releases_refused'].values()) for phase in phases):,}",
+            f"{max(max(phase['rss_mib_max'].values()) for phase in phases):.0f}",
+        )
+    return table
 
 
 def main() -> None:
@@ -209,7 +229,9 @@ def main() -> None:
     parser.add_argument("--size", type=int, default=16, help="number of operations in a batch")
     options = parser.parse_args()
     with LocalCluster() as cluster:
-        print(json.dumps(uvloop.run(run(cluster, options)), indent=1))
+        found = uvloop.run(run(cluster, options))
+    show(overload_table(found, options.times), stderr=True)
+    print(json.dumps(found, indent=1))
 
 
 if __name__ == "__main__":

@@ -2,7 +2,8 @@
 
 Run ``python -m loadtests.tenants.rates [--window 30]``. SDK clients send more than the limit to all three routers. The
 command prints one JSON object with the rates of completed and admitted operations in five windows: Redis is running, is
-killed halfway through, is down, is restarted empty halfway through, and is running again.
+killed halfway through, is down, is restarted empty halfway through, and is running again. It also prints them as a
+table to standard error.
 """
 
 from __future__ import annotations
@@ -20,15 +21,24 @@ from pathlib import Path
 from typing import Any
 
 import uvloop
+from rich.table import Table
 
 import holdfast
 from holdfast.errors import HoldfastError, Throttled
 from loadtests.harness.servers import free_ports
+from loadtests.harness.tables import numbers, show, table_of
 
 RATE, BURST = 1500, 3000
 ROUTERS = 3
 CLIENTS_PER_ROUTER = 4
 WORKERS_PER_CLIENT = 32
+WINDOWS = {
+    "there": "running",
+    "killed_in_the_middle": "killed in the middle of the window",
+    "gone": "down",
+    "started_in_the_middle": "restarted empty in the middle",
+    "there_again": "running again",
+}
 
 
 class Processes:
@@ -169,6 +179,15 @@ async def run(processes: Processes, window_s: float) -> dict[str, object]:
     return found
 
 
+def rate_table(found: dict[str, Any]) -> Table:
+    title = f"Rates as multiples of a limit of {RATE:,} per second; {sum(found['errors'].values())} calls failed"
+    table = table_of(title, ["Redis"])
+    numbers(table, ("completed operations", "admitted by the routers"))
+    for key, text in WINDOWS.items():
+        table.add_row(text, f"{found[key]['of_quota']:.3f}", f"{found[key]['admitted_of_quota']:.3f}")
+    return table
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--window", type=float, default=30.0, help="duration of each of the five windows in seconds")
@@ -176,9 +195,11 @@ def main() -> None:
     with tempfile.TemporaryDirectory() as root:
         processes = Processes(Path(root))
         try:
-            print(json.dumps(uvloop.run(run(processes, options.window)), indent=2))
+            found = uvloop.run(run(processes, options.window))
         finally:
             processes.stop()
+    show(rate_table(found), stderr=True)
+    print(json.dumps(found, indent=2))
 
 
 if __name__ == "__main__":

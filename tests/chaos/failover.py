@@ -1,7 +1,8 @@
 """Measures how long grants are interrupted when nodes die or are disconnected, using many clients in one process.
 
 Run it with ``python -m tests.chaos.failover --rounds 10 --fault kill``. It injects one fault at a time into the leader
-of each group in turn, and checks the history as a full chaos run does.
+of each group in turn, and checks the history as a full chaos run does. It prints one JSON object for each kind of
+fault, and a table to standard error.
 """
 
 from __future__ import annotations
@@ -21,6 +22,7 @@ import holdfast
 from holdfast.cluster import LocalCluster
 from holdfast.errors import HoldfastError
 from loadtests.harness.leaders import leader_of
+from loadtests.harness.tables import numbers, show, table_of
 
 from .cluster import ChaosCluster
 from .events import now
@@ -193,6 +195,15 @@ def cutting(links: Callable[[int, int], list[tuple[int, int]]]) -> Fault:
 
 FAULTS = {"kill": kill_leader, "term": term_leader, "stop": stop_leader, "all": kill_all}
 CUTS = {"both": cutting(both_ways), "unheard": cutting(unheard), "deaf": cutting(deaf)}
+TITLES = {
+    "kill": "kill -9 of a leader, then its restart",
+    "term": "SIGTERM of a leader, then its restart",
+    "stop": f"SIGSTOP of a leader for {STOP_S:g} s",
+    "all": "kill -9 of all nodes, then their restart",
+    "both": f"a leader's links cut for {STOP_S:g} s, both directions",
+    "unheard": f"a leader's outgoing links cut for {STOP_S:g} s",
+    "deaf": f"a leader's incoming links cut for {STOP_S:g} s",
+}
 
 
 def main() -> None:
@@ -200,15 +211,24 @@ def main() -> None:
     parser.add_argument("--rounds", type=int, default=10)
     parser.add_argument("--clients", type=int, default=64)
     parser.add_argument("--names", type=int, default=500)
-    parser.add_argument("--fault", choices=sorted(FAULTS | CUTS), default="kill")
+    parser.add_argument("--fault", nargs="+", choices=sorted(FAULTS | CUTS), default=["kill"])
     options = parser.parse_args()
-    fault = (FAULTS | CUTS)[options.fault]
-    with ChaosCluster(links=Network(3) if options.fault in CUTS else None) as cluster:
-        report = asyncio.run(run(cluster, fault, rounds=options.rounds, clients=options.clients, names=options.names))
-        diverged = cluster.status().diverged()
-    summary = report.summary()
-    print(json.dumps({"fault": options.fault, **summary, "diverged": diverged}, indent=1))
-    raise SystemExit(bool(summary["violations"] or diverged))
+    table = table_of(f"Longest time without a grant to any of {options.clients} callers", ["fault"])
+    numbers(table, ("rounds", "grants", "errors", "violations", "gap: median s", "max s"))
+    load = {"rounds": options.rounds, "clients": options.clients, "names": options.names}
+    failed = False
+    for name in options.fault:
+        with ChaosCluster(links=Network(3) if name in CUTS else None) as cluster:
+            report = asyncio.run(run(cluster, (FAULTS | CUTS)[name], **load))
+            diverged = cluster.status().diverged()
+        summary = report.summary()
+        print(json.dumps({"fault": name, **summary, "diverged": diverged}, indent=1), flush=True)
+        broken = len(summary["violations"]) + len(diverged)
+        counts = (f"{count:,}" for count in (options.rounds, summary["grants"], report.errors().total(), broken))
+        table.add_row(TITLES[name], *counts, str(summary["gap_median_s"]), str(summary["gap_max_s"]))
+        failed = failed or broken > 0
+    show(table, stderr=True)
+    raise SystemExit(failed)
 
 
 if __name__ == "__main__":

@@ -28,6 +28,7 @@ from holdfast.errors import HoldfastError
 from loadtests.compare.peers.redis import serves
 from loadtests.harness.leaders import leader_of
 from loadtests.harness.servers import Server, free_ports
+from loadtests.harness.tables import numbers, show, table_of
 
 from .cluster import NODES, ChaosCluster
 from .events import REDIS_PY, now
@@ -201,9 +202,9 @@ async def _await_grants(history: History) -> None:
             await asyncio.sleep(CALM_S)
 
 
-def _row(system: str, fault: str, rounds: int, history: History) -> str:
+def _row(system: str, fault: str, rounds: int, history: History) -> list[str]:
     grants = ", ".join(f"{way} {count:,}" for way, count in sorted(history.ways().items()))
-    return f"| {system} | {fault} | {rounds} | {grants} | {len(overlaps(history))} |"
+    return [system, fault, grants, str(rounds), str(len(overlaps(history)))]
 
 
 def main() -> None:
@@ -212,15 +213,17 @@ def main() -> None:
     rounds = parser.parse_args().rounds
     if shutil.which("redis-server") is None:
         parser.error("redis-server is not installed")
-    print("| system | fault | kills | grants | times with two holders |\n|---|---|---:|---|---:|")
+    table = table_of("Failover beside Redis with a replica", ["system", "fault", "grants"])
+    numbers(table, ("kills", "times with two holders"))
     found = []
     for fault, cut_s in CUTS_S.items():
         history = asyncio.run(run(partial(Holdfast.running, can_cut=bool(cut_s)), cut_s, rounds))
         found += violations(history)
-        print(_row("Holdfast", fault, rounds, history), flush=True)
+        table.add_row(*_row("Holdfast", fault, rounds, history))
     for fault, cut_s in CUTS_S.items():
         history = asyncio.run(run(RedisWithReplica.running, cut_s, rounds))
-        print(_row("Redis with a replica", fault, rounds, history), flush=True)
+        table.add_row(*_row("Redis with a replica", fault, rounds, history))
+    show(table)
     if found:
         raise SystemExit("\n".join(["Holdfast has violated a guarantee:", *found]))
 

@@ -1,4 +1,4 @@
-"""The capacity model, and the tables that it generates in docs/operations/capacity.md."""
+"""The capacity model of docs/operations/capacity.md."""
 
 from __future__ import annotations
 
@@ -14,7 +14,8 @@ from holdfast.bench import Mode, Report, Spec
 from holdfast.bench.report import CpuPerCycle, Machine
 from holdfast.bench.work import Work
 from loadtests import capacity
-from loadtests.capacity import Cost, Costs, Measured, Plan, Point
+from loadtests.capacity import Cost, Costs, Plan, Point
+from loadtests.measure.results import ROOT
 
 COSTS = Costs(Cost(7, 70), Cost(0.6, 140), Cost(6, 750))
 
@@ -23,10 +24,10 @@ def point(at_once: int) -> Point:
     """Return a measurement that matches ``COSTS`` exactly. Its costs are per cycle, which is two operations."""
     together = at_once / 4
     client, router, nodes = (2 * cost.of(together) for cost in (COSTS.client, COSTS.router, COSTS.nodes))
-    return Point(at_once, together, client, router, nodes, 1, 500)
+    return Point(together, client, router, nodes)
 
 
-MEASURED = Measured("made up", [point(at_once) for at_once in (4, 64, 1024)])
+MEASURED = [point(at_once) for at_once in (4, 64, 1024)]
 
 
 def test_fitted_model_separates_the_cost_per_operation_from_the_cost_per_log_entry() -> None:
@@ -72,19 +73,15 @@ def report(at_once: int, total_us: float, processes: int = 1) -> Report:
     )  # fmt: skip
 
 
-def test_keep_option_writes_bench_results_into_the_page(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    bench, page, kept = (tmp_path / name for name in ("bench.json", "page.md", "kept.json"))
-    reports = [report(4, 100.0), report(4, 300.0), report(4, 110.0), report(64, 50.0), report(64, 1.0, processes=2)]
+def test_model_is_fitted_to_the_medians_of_one_client_process(tmp_path: Path) -> None:
+    bench = tmp_path / "bench.json"
+    reports = [report(4, 100.0), report(4, 3000.0), report(4, 1100.0), report(64, 50.0), report(64, 1.0, processes=2)]
     bench.write_bytes(msgspec.json.encode(reports))
-    page.write_text("before\n<!-- costs -->\nold\n<!-- end -->\nbetween\n<!-- fleet -->\n<!-- end -->\nafter\n")
-    monkeypatch.setattr(capacity, "PAGE", page)
-    monkeypatch.setattr(capacity, "KEPT", kept)
-    capacity.main(["--bench", str(bench), "--keep"])
-    measured = capacity.kept()
-    assert [point.nodes_us for point in measured.points] == [110.0, 50.0], "medians, of one client process"
-    assert "commit abc, 2 cores of a processor" in page.read_text()
-    assert "old" not in page.read_text()
-    assert page.read_text() == capacity.page_with(page.read_text(), measured)
+    assert capacity.bench_points(bench) == [Point(1.0, 10.0, 5.0, 1100.0), Point(16.0, 10.0, 5.0, 50.0)]
+
+
+def test_leader_of_a_group_has_a_third_of_the_cost_of_three_nodes() -> None:
+    assert "| leader of one group | 310,000 |" in capacity.core_table(MEASURED), "3 / (6 + 750 / 200) per microsecond"
 
 
 @pytest.mark.parametrize("words", ["--operations-per-s 0", "--busy 2", "--bench /nowhere"])
@@ -101,16 +98,13 @@ def test_bench_results_with_one_concurrency_level_are_rejected(tmp_path: Path) -
         capacity.main(["--bench", str(path)])
 
 
-def test_capacity_page_matches_the_saved_measurements() -> None:
-    page = capacity.PAGE.read_text()
-    assert page == capacity.page_with(page, capacity.kept()), "python -m loadtests.capacity --keep"
-
-
 def test_first_command_on_the_capacity_page_runs() -> None:
-    line = next(line for line in capacity.PAGE.read_text().splitlines() if line.startswith(".venv/bin/python -m"))
-    command = [sys.executable, *shlex.split(line)[1:]]
-    done = subprocess.run(
-        command, cwd=capacity.PAGE.parents[2], capture_output=True, text=True, timeout=50, check=False
+    line = next(
+        line
+        for line in (ROOT / "docs/operations/capacity.md").read_text().splitlines()
+        if line.startswith(".venv/bin/python -m")
     )
+    command = [sys.executable, *shlex.split(line)[1:]]
+    done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=50, check=False)
     assert done.returncode == 0, done.stderr
     assert "| 100,000,000 |" in done.stdout

@@ -14,7 +14,9 @@ import msgspec
 import psutil
 import pytest
 
+from holdfast.bench.report import machine
 from loadtests.compare.clients import Refused
+from loadtests.compare.measuring import Cell, Sample
 from loadtests.compare.messages import Mode, Part
 from loadtests.compare.peers.base import Kind
 from loadtests.compare.peers.redis import RedisInMemory
@@ -70,8 +72,11 @@ def test_comparison_with_redis_completes_and_leaves_no_files_or_processes(tmp_pa
 
 @needs(module("matplotlib"))
 def test_again_option_prints_and_charts_saved_results(tmp_path: Path) -> None:
-    chart = tmp_path / "chart.svg"
-    command = [*COMPARE, "--again", "loadtests/compare/results.json", "--chart", str(chart)]
+    saved, chart = tmp_path / "saved.json", tmp_path / "chart.svg"
+    found = Comparison(machine(), "abc", "2026-01-01T00:00:00", 4.0, 1)
+    found.cycles_of("redis", "lean C", Cell(1)).samples.append(Sample(100.0, None, None, 1.0, 1.0, 0.0, 0.0, {}))
+    saved.write_bytes(msgspec.json.encode(found))
+    command = [*COMPARE, "--again", str(saved), "--chart", str(chart)]
     done = subprocess.run(command, cwd=CHECKOUT, capture_output=True, text=True, timeout=LIMIT_S, check=True)
     assert "Redis in memory" in done.stdout
     assert "<svg" in chart.read_text()

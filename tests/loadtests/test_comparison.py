@@ -2,24 +2,25 @@
 
 from __future__ import annotations
 
-import io
 from xml.etree import ElementTree
 
 import msgspec
 import pytest
-from rich.console import Console
 
 from holdfast.bench.report import Machine, Quantiles
-from loadtests.compare.chart import bars, svg
+from loadtests.compare.chart import svg
 from loadtests.compare.load_processes import LoadFailed
 from loadtests.compare.measuring import Cell, Gap, Sample, gap_of, shares
 from loadtests.compare.messages import Mode, Part
 from loadtests.compare.peers.base import Kind, Shape
+from loadtests.compare.peers.holdfast_cluster import ALONE, BY_AGENT
 from loadtests.compare.results import Comparison, FailOvers, HandOffs, ratios
 from loadtests.compare.runner import Options, cells_of, single_caller_cells
-from loadtests.compare.tables import show
+from loadtests.compare.summaries import best_table, headline_table, process_table, rate_table
+from loadtests.compare.tables import tables
 from loadtests.harness.servers import Fault
 from loadtests.harness.spread import Spread
+from loadtests.harness.tables import Recorded
 from tests.support.optional import module, needs
 
 TITLES = {"holdfast": "Holdfast", "etcd": "etcd & co"}
@@ -28,6 +29,10 @@ TITLES = {"holdfast": "Holdfast", "etcd": "etcd & co"}
 def sample(cycles_per_s: float, *, servers_us: float = 100.0, clients_us: float = 50.0, p50: float = 2.0) -> Sample:
     times = Quantiles(p50, 2 * p50, 3 * p50)
     return Sample(cycles_per_s, times, times, servers_us, clients_us, 0.0, 0.0, {})
+
+
+def rows_of(found: Comparison) -> list[list[str]]:
+    return [row for table in tables(found, TITLES) for row in Recorded.of(table).rows]
 
 
 @pytest.fixture
@@ -144,28 +149,44 @@ def test_processes_with_a_single_caller_are_compared_only_with_each_other(found:
         found.cycles_of("holdfast", "agent", cell).samples.append(sample(1200 * times, servers_us=25.0))
         found.cycles_of("redis", "blocking", cell).samples.append(sample(600 * times))
     assert ratios(found) == others
-    written = io.StringIO()
-    show(found, TITLES, Console(file=written, width=240))
-    rows = [[cell.strip() for cell in line.strip("| ").split("|")] for line in written.getvalue().splitlines()]
+    rows = rows_of(found)
     for kind, expected in ("direct", ("0.50", "3.00")), ("agent", ("2.00", "0.50")):
         assert [(row[7], row[9]) for row in rows if row[:2] == ["Holdfast", kind]] == [expected] * len(cells)
 
 
 def test_tables_name_the_services_and_show_medians(found: Comparison) -> None:
     found.left_out.append("ZooKeeper: servers missing: apt install zookeeper")
-    written = io.StringIO()
-    show(found, TITLES, Console(file=written, width=240))
-    lines = written.getvalue().splitlines()
-    rows = [[cell.strip() for cell in line.strip("| ").split("|")] for line in lines]
+    rows = rows_of(found)
     (row,) = [row for row in rows if row[:4] == ["Holdfast", "SDK", "64", "1"]]
     assert row[4:6] == ["12,000", "9,000 to 30,000"]
-    assert any("apt install zookeeper" in line for line in lines)
+    assert found.left_out in rows
+
+
+def test_summaries_take_the_better_number_of_processes_in_each_repetition(found: Comparison) -> None:
+    assert Recorded.of(rate_table(found, TITLES)).rows == [
+        ["Holdfast", "SDK", "450", "12,000"],
+        ["etcd & co", "lock service", "100", "1,250"],
+    ]
+
+
+def test_headline_shows_the_longest_wait_of_one_client_after_a_kill(found: Comparison) -> None:
+    found.fail_overs.append(FailOvers("holdfast", "SDK", Fault.KILL, [Gap(0.01, 0.2)]))
+    found.fail_overs.append(FailOvers("holdfast", "SDK", Fault.STOP, [Gap(0.7, 0.8)]))
+    rows = [row[1:] for row in Recorded.of(headline_table(found)).rows]
+    assert rows == [["450", "100", "", ""], ["12,000", "1,250", "", ""], ["200", "", "", ""]]
+
+
+def test_rates_of_single_caller_processes_are_shown_side_by_side(found: Comparison) -> None:
+    for peer, kind, rate in (("holdfast", ALONE.name, 1), ("holdfast", BY_AGENT.name, 2), ("redis", "blocking", 3)):
+        found.cycles_of(peer, kind, Cell(8, 8, alone=True)).samples.append(sample(rate))
+    assert Recorded.of(process_table(found)).rows == [["reused", "8", "2", "1", "", "", "3"]]
 
 
 @needs(module("matplotlib"))
 def test_chart_is_valid_svg_with_the_longest_bar_first(found: Comparison) -> None:
-    assert [bar[0] for bar in bars(found, TITLES)] == ["holdfast", "etcd"]
-    drawn = ElementTree.fromstring(svg(found, TITLES))
+    best = Recorded.of(best_table(found, TITLES))
+    assert [row[0] for row in best.rows] == ["Holdfast", "etcd & co"]
+    drawn = ElementTree.fromstring(svg(best, "a machine"))
     words = [element.text or "" for element in drawn.iter("{http://www.w3.org/2000/svg}text")]
     assert "etcd & co · lock service" in words
     assert "12,000" in words

@@ -9,7 +9,7 @@ import pytest
 from holdfast._client.recipes.claims import Claim
 from holdfast.cluster import LocalCluster, Shape
 from loadtests.recipes import claims, leader, lock_sets, once, tree
-from loadtests.recipes.__main__ import main, show
+from loadtests.recipes.__main__ import conclude, main
 from loadtests.recipes.leader import Term
 from loadtests.recipes.lock_sets import Grant
 from loadtests.recipes.once_host import ONCE, RETRY, TRY_LOCK, Run
@@ -40,9 +40,9 @@ def test_unfinished_work_is_reported_only_for_the_claim_method_that_left_it(
 def test_measurements_of_lock_sets_tree_locks_and_elections_find_no_violations(
     cluster: LocalCluster, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    assert show(lock_sets.measure(cluster, clients=3, processes=2, pools=[5], seconds=0.05)) == 0
-    assert show(tree.measure(cluster, depth=1, turns=1)) == 0
-    assert show(leader.measure(cluster, terminations=2, kills=0, ttl=60)) == 0
+    assert conclude(lock_sets.measure(cluster, clients=3, processes=2, pools=[5], seconds=0.05)) == 0
+    assert conclude(tree.measure(cluster, depth=1, turns=1)) == 0
+    assert conclude(leader.measure(cluster, terminations=2, kills=0, ttl=60)) == 0
     cells = {cell.strip() for cell in capsys.readouterr().out.split("|")}
     assert {"lock_all", "sorted by hand", "tree=True", "SIGTERM"} <= cells
 
@@ -52,7 +52,7 @@ def test_window_without_exactly_one_completed_run_is_reported() -> None:
     runs += [Run(ONCE, 0, 2, False), Run(RETRY, 0, 1, True), Run(RETRY, 1, 1, False), Run(RETRY, 0, 2, True)]
     report = once.violations(runs, range(1, 3), "")
     assert report.broken == [f"{ONCE}: 2 runs in window 1", f"{RETRY}: 0 runs in window 2"]
-    assert show(report) == 1
+    assert conclude(report) == 1
 
 
 def test_work_items_that_were_repeated_or_missed_are_reported() -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 import time
 from collections.abc import Iterator
 
@@ -10,6 +11,7 @@ import pytest
 
 from holdfast.cluster import LocalCluster, Shape
 from loadtests.harness.spread import Spread
+from loadtests.harness.tables import Recorded
 from loadtests.scale import __main__ as scale
 from loadtests.scale import million
 from loadtests.scale.agent import behind_agent
@@ -32,6 +34,11 @@ def cluster() -> Iterator[LocalCluster]:
         yield cluster
 
 
+def shown(figures: scale.Figures) -> str:
+    table = Recorded.of(figures.table)
+    return f"{table.title}\n{table.markdown()}"
+
+
 def comes_to_hold(cluster: LocalCluster, most: int) -> bool:
     """Wait until at most ``most`` locks are held. A follower learns of a release only with the next heartbeat."""
     deadline = time.monotonic() + 5.0
@@ -46,7 +53,7 @@ async def test_measurement_with_many_lock_names_leaves_no_lock_held(cluster: Loc
     seen = await names(cluster, 500)
     assert seen.held_afterwards == 0
     assert [*seen.memory_mib] == ["start", "first", "second"]
-    assert "0 held afterwards" in seen.line
+    assert "| held afterwards | 0 |" in shown(seen)
 
 
 async def test_all_waiters_get_the_same_number_of_turns(cluster: LocalCluster) -> None:
@@ -54,14 +61,14 @@ async def test_all_waiters_get_the_same_number_of_turns(cluster: LocalCluster) -
     assert [turns.waiters for turns in (*seen.few, *seen.many)] == [2, 2, 20, 20]
     assert all(turns.cpu_us > 0 and turns.hand_off_ms for turns in (*seen.few, *seen.many))
     assert seen.long.grants_max - seen.long.grants_min <= 1, "first come, first served"
-    assert "5 clients got" in seen.line
+    assert "grants to each of 5 clients" in shown(seen)
 
 
 def test_agent_grants_reused_names_by_itself(cluster: LocalCluster) -> None:
     seen = reuse(cluster, 20, processes=2, seconds=0.2)
     assert 0 < seen.in_turn.granted_here <= seen.in_turn.grants == 60
     assert seen.shared.granted_here < seen.shared.grants
-    assert "with 20 names in turn" in seen.line
+    assert "| 20 names in turn" in shown(seen)
     assert comes_to_hold(cluster, 0)
 
 
@@ -70,7 +77,7 @@ def test_sessions_are_kept_alive(cluster: LocalCluster) -> None:
     assert seen.still_held == 20, "without keepalives, the sessions would expire after 3 s"
     assert seen.cores.total > 0
     assert comes_to_hold(cluster, 0)
-    assert "20 still held after 3.5 s" in seen.line
+    assert "still held after 3.5 s | 20 |" in shown(seen)
 
 
 def test_agent_keeps_locks_of_idle_processes_and_releases_those_of_killed_ones(monkeypatch) -> None:
@@ -83,7 +90,7 @@ def test_agent_keeps_locks_of_idle_processes_and_releases_those_of_killed_ones(m
     assert all(seen.holding[part] > 0 for part in ("router", "nodes", "agent")), "even below a clock tick"
     assert len(seen.next_ms) == 2
     assert all(took_ms > 0 for took_ms in seen.next_ms), "only after the kill"
-    assert "6 still held; from kill -9" in seen.line
+    assert "still held at the end | 6 |\n| from kill -9" in shown(seen)
     assert 0 < seen.reused.idle <= 50
     assert 0 < seen.reused.full_mb < 100
 
@@ -98,7 +105,7 @@ def test_leases_of_a_killed_holder_expire_within_the_observed_second(
     assert seen.rounds[0].before.cycles > 0
     assert seen.rounds[0].during.cycles > 0
     assert seen.p99_ratio is not None
-    assert "50 leases expire" in seen.line
+    assert "50 leases expire" in shown(seen)
 
 
 def test_cycle_cost_is_measured_at_each_number_of_held_locks(cluster: LocalCluster) -> None:
@@ -107,17 +114,17 @@ def test_cycle_cost_is_measured_at_each_number_of_held_locks(cluster: LocalClust
     assert all(level.cpu_us and set(level.leaders) == {1, 2} for level in seen.levels)
     assert seen.again is not None
     assert comes_to_hold(cluster, 10)
-    assert "10 again at the end" in seen.line
+    assert "10 again at the end" in shown(seen)
 
 
 def test_summary_warns_if_raft_leaders_moved_between_load_levels() -> None:
     def level(of: int, leader: int) -> Level:
         return Level(of, Spread(50.0, 49.0, 51.0), None, None, {1: leader}, {})
 
-    assert CostByLevel("locks held", [level(10, 1), level(20, 1)], level(10, 1)).line.endswith(
-        "10 again at the end 50.0"
-    )
-    assert "LEADERS MOVED" in CostByLevel("locks held", [level(10, 1), level(20, 2)], level(10, 2)).line
+    steady = shown(CostByLevel("locks held", [level(10, 1), level(20, 1)], level(10, 1)))
+    assert steady.endswith("| 10 again at the end | 50.0 (49.0 to 51.0) |")
+    assert "LEADERS MOVED" not in steady
+    assert "LEADERS MOVED" in shown(CostByLevel("locks held", [level(10, 1), level(20, 2)], level(10, 2)))
 
 
 def test_measurement_with_a_million_locks_reports_pauses_and_snapshots(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -131,7 +138,7 @@ def test_measurement_with_a_million_locks_reports_pauses_and_snapshots(monkeypat
         assert observation.cycles > 0
         assert observation.cycle_ms is not None
         assert 0 < observation.pause_ms < 5000
-    assert "200 locks held" in seen.line
+    assert "200 locks held" in shown(seen)
 
 
 def test_probe_pause_is_the_longest_time_without_a_completed_cycle(cluster: LocalCluster) -> None:
@@ -155,7 +162,7 @@ def test_held_lock_takes_less_than_700_bytes_in_both_compiled_and_pure_python_bu
     assert not seen.every[-1].compiled
     for rows in seen.every:
         assert 300 < rows.session_bytes < rows.plain_bytes < 700
-    assert "pure, 70,000 held" in seen.line
+    assert "| pure Python | 70,000 |" in shown(seen)
 
 
 def test_shard_groups_are_measured_both_idle_and_busy(capsys: pytest.CaptureFixture[str]) -> None:
@@ -175,7 +182,7 @@ def test_growth_is_measured_at_a_size_and_at_ten_times_that(capsys: pytest.Captu
     steps = json.loads(said.out)["steps"]
     assert [step["sizes"] for step in steps] == [[20, 200]] * 5 + [[2, 20]] + [[1, 10]] * 4
     assert all(min(step["costs"]) > 0 for step in steps if step["unit"] != "KiB")
-    assert "watch backlog, gRPC, 20 and 200" in said.err
+    assert re.search(r"watch backlog, gRPC +\| s of CPU +\| +20 \|.*\| +200 \|", said.err)
 
 
 @pytest.mark.parametrize("words", ["names --count x", "everything", ""])

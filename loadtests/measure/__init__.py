@@ -1,0 +1,1 @@
+"""Run the benchmarks whose figures the manual shows, and generate its tables from their results."""

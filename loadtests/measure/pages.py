@@ -1,0 +1,118 @@
+"""Generate the tables and the chart of the manual from the result file: ``python -m loadtests.measure.pages``.
+
+A page has a block between ``<!-- results: NAME -->`` and ``<!-- end -->`` for the tables of a benchmark.
+``<!-- results: NAME: TITLE; TITLE -->`` selects tables by the starts of their titles. While the file lacks a benchmark,
+its blocks keep their text, which names the release and the machine that it came from.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import re
+from collections.abc import Callable, Collection
+from pathlib import Path
+
+import msgspec
+
+from loadtests import capacity
+from loadtests.compare.chart import svg
+from loadtests.compare.summaries import BEST
+from loadtests.harness.tables import Recorded
+
+from .benchmarks import BENCHMARKS
+from .results import ROOT, Results
+
+PAGES = [
+    ROOT / page
+    for page in (
+        "README.md",
+        "docs/reference/benchmarks.md",
+        "docs/operations/capacity.md",
+        "docs/internals/testing.md",
+    )
+]
+CHART = ROOT / "docs" / "images" / "compare.svg"
+CHARTED = "compare"
+BLOCK = re.compile(
+    r"(?P<marker><!-- results: (?P<name>[\w-]+)(?:: (?P<titles>.+?))? -->\n)(?s:.*?)(?=<!-- end -->)",
+)
+
+
+def setup_text(results: Results) -> str:
+    setup, machine = results.setup, results.setup.machine
+    rows = [
+        ["Holdfast", f"release {setup.version}, commit {setup.commit}, source digest {setup.source}"],
+        ["processor", f"{machine.cores} cores of {machine.processor}"],
+        ["memory", f"{machine.memory_gib:g} GiB"],
+        ["software", f"{machine.system}, Python {machine.python}"],
+    ]
+    return Recorded("", 2, ["part", "description"], rows).markdown()
+
+
+def capacity_text(table: Callable[[list[capacity.Point]], str]) -> Callable[[Results], str]:
+    return lambda results: f"{table(capacity.saved_points(results))}\n\n*{results.setup.label}*"
+
+
+def commands_text(results: Results) -> str:
+    rows = [[f"`{name}`", f"`python -m {result.command}`"] for name, result in results.benchmarks.items()]
+    return Recorded("", 2, ["benchmark", "command"], rows).markdown()
+
+
+DERIVED: dict[str, tuple[Collection[str], Callable[[Results], str]]] = {
+    "setup": ((), setup_text),
+    "commands": ((), commands_text),
+    "all": (BENCHMARKS, lambda _: "All tables on this page were measured with this source on this machine."),
+    "fleet": ([capacity.BENCHMARK], capacity_text(capacity.fleet_table)),
+    "costs": ([capacity.BENCHMARK], capacity_text(capacity.cost_table)),
+    "cores": ([capacity.BENCHMARK], capacity_text(capacity.core_table)),
+}
+"""The blocks that are not a benchmark's own tables. Each has the benchmarks that it needs, and a function."""
+
+
+def tables_text(results: Results, name: str, titles: str | None) -> str:
+    result = results.benchmarks[name]
+    tables = [result.table(title) for title in titles.split("; ")] if titles else result.tables
+    parts = [f"**{table.title}**\n\n{table.markdown()}" for table in tables]
+    failed = " **This run failed one of the benchmark's checks.**" if result.exit_code else ""
+    return "\n\n".join([*parts, f"*Benchmark `{name}`. {results.setup.label}*{failed}"])
+
+
+def page_with(page: str, results: Results) -> str:
+    """Return the page with all blocks generated for which there are results."""
+
+    def generated(block: re.Match[str]) -> str:
+        name = block["name"]
+        if name not in BENCHMARKS and name not in DERIVED:
+            raise LookupError(f"a block must name one of {', '.join([*BENCHMARKS, *DERIVED])}, got {name}")
+        needed, text = DERIVED.get(name, ([name], lambda results: tables_text(results, name, block["titles"])))
+        return f"{block['marker']}{text(results)}\n" if results.benchmarks.keys() >= set(needed) else block[0]
+
+    return BLOCK.sub(generated, page)
+
+
+def chart_stamp(results: Results) -> str:
+    """Return a comment that identifies the chart's data, so that the chart can be checked without matplotlib."""
+    data = msgspec.json.encode([results.benchmarks[CHARTED].table(BEST), results.setup.label])
+    return f"<!-- data: {hashlib.sha256(data).hexdigest()[:16]} -->\n"
+
+
+def outdated(results: Results) -> list[Path]:
+    """Return the files that differ from what the results give."""
+    found = [page for page in PAGES if page.read_text() != page_with(page.read_text(), results)]
+    if CHARTED in results.benchmarks and not CHART.read_text().endswith(chart_stamp(results)):
+        found.append(CHART)
+    return found
+
+
+def main() -> None:
+    results = Results.load()
+    for path in outdated(results):
+        if path == CHART:
+            path.write_text(svg(results.benchmarks[CHARTED].table(BEST), results.setup.label) + chart_stamp(results))
+        else:
+            path.write_text(page_with(path.read_text(), results))
+        print(f"updated {path.relative_to(ROOT)}")
+
+
+if __name__ == "__main__":
+    main()

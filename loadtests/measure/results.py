@@ -1,0 +1,85 @@
+"""The result file, which holds the tables of all benchmarks for one source on one machine."""
+
+from __future__ import annotations
+
+import hashlib
+from importlib import import_module
+from importlib.metadata import version
+from pathlib import Path
+
+import msgspec
+
+from holdfast._util.extensions import PACKAGES
+from holdfast.bench import report
+from loadtests.harness.tables import Recorded
+
+ROOT = Path(__file__).parents[2]
+FILE = ROOT / "loadtests" / "results.json"
+
+
+class Setup(msgspec.Struct, frozen=True):
+    """What was measured, and where. ``commit`` is that of the first benchmark, and ``source`` is a digest."""
+
+    version: str
+    commit: str
+    source: str
+    machine: report.Machine
+
+    @classmethod
+    def current(cls) -> Setup:
+        folders = [Path(import_module(package).__path__[0]) for package in PACKAGES]
+        return cls(version("holdfast-locks"), report.commit(), source_digest(folders), report.machine())
+
+    def differences(self, other: Setup) -> list[str]:
+        """Return the reasons why results from the two setups must not be mixed.
+
+        The commit may differ, because a commit that changes only tests or docs does not change the results.
+        """
+        ours, theirs = (
+            {"version": each.version, "source": each.source, **msgspec.structs.asdict(each.machine)}
+            for each in (self, other)
+        )
+        return [f"{key} must be {ours[key]}, got {theirs[key]}" for key in ours if ours[key] != theirs[key]]
+
+    @property
+    def label(self) -> str:
+        return f"Release {self.version}, commit {self.commit}, {self.machine.cores} cores of {self.machine.processor}."
+
+
+class Result(msgspec.Struct, frozen=True):
+    """One run of a benchmark. ``command`` holds the arguments of ``python -m``."""
+
+    command: str
+    exit_code: int
+    tables: list[Recorded]
+
+    def table(self, title: str) -> Recorded:
+        """Return the first table whose title starts with ``title``. Raise ``LookupError`` if there is none."""
+        for table in self.tables:
+            if table.title.startswith(title):
+                return table
+        raise LookupError(f"the title must be one of {[table.title for table in self.tables]}, got {title!r}")
+
+
+class Results(msgspec.Struct):
+    setup: Setup
+    benchmarks: dict[str, Result] = {}
+
+    @classmethod
+    def load(cls, path: Path = FILE) -> Results:
+        return msgspec.json.decode(path.read_bytes(), type=cls)
+
+    def save(self, path: Path = FILE) -> None:
+        """Replace the file in one step, so that an interruption cannot damage it."""
+        new = path.with_suffix(".new")
+        new.write_bytes(msgspec.json.format(msgspec.json.encode(self), indent=1) + b"\n")
+        new.replace(path)
+
+
+def source_digest(packages: list[Path]) -> str:
+    """Return a digest of the Python files of the packages. A compiled copy has the digest of its checkout."""
+    files = {file.relative_to(folder.parent).as_posix(): file for folder in packages for file in folder.rglob("*.py")}
+    digest = hashlib.sha256()
+    for name, file in sorted(files.items()):
+        digest.update(name.encode() + hashlib.sha256(file.read_bytes()).digest())
+    return digest.hexdigest()[:16]
