@@ -177,7 +177,7 @@ class Router:
             authenticate=self.directory.authenticate,
             table=lambda: self.directory.record.table if self.directory.record is not None else None,
             roles=self._groups.roles,
-            longest_ttl_ms=lambda tenant: self.directory.quotas[tenant].ttl_ms,
+            quotas_of=lambda tenant: self.directory.quotas[tenant],
             formed_groups=max(record.group for record in formation.groups),
         )
         self._console = Console(

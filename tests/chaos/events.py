@@ -59,6 +59,8 @@ class Shown(msgspec.Struct, frozen=True):
     permits: int = 1
     delegated: bool = False
     """Whether an agent holds the lock and has not reported which token of its range, if any, is in use."""
+    is_key: bool = False
+    """Whether the holder is a Redis key. Its metadata is then its value."""
 
 
 class Called(msgspec.Struct, frozen=True, tag="called", omit_defaults=True):

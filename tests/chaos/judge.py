@@ -13,6 +13,9 @@
 Agents have the documented exceptions. The locks of a killed process are free immediately. A name that is delegated to
 an agent may be unavailable while a fault makes the agent unresponsive, and so may a name that was held through a killed
 agent.
+
+A router that must recall an agent or a negative cache before it creates a Redis key first holds the name itself. A read
+may show that hold, which has its own metadata, only if an acquire of a Redis client explains it.
 """
 
 from __future__ import annotations
@@ -23,11 +26,14 @@ from itertools import pairwise
 from math import inf
 
 from holdfast.protocol.limits import DELEGATED_TOKENS_MAX
+from holdfast_router.operations.key_procedure import RECALL_METADATA
 
 from .events import LISTENING_S, REDIS_PY, Absent, Mode, Op, Outcome, Shown
 from .history import Call, History, believed_until
 from .linearizable import Grant, Read, fault_in
 
+RECALL = RECALL_METADATA.decode()
+"""The ``Shown.call`` of the hold that a router replaces with a Redis key."""
 EXCUSED_S = 60.0
 """The time for which an unreleased lock may block other clients. It is longer than any lease."""
 KEPT_S = 2.5
@@ -246,18 +252,32 @@ def _misses(read: Call, grant: Call) -> bool:
 
 def _no_effect_of_failures(calls: list[Call]) -> Iterator[str]:
     acquires = {call.id: call for call in calls if call.op == Op.ACQUIRE}
-    keys_since = min((call.began for call in acquires.values() if call.way == REDIS_PY), default=inf)
     for read in calls:
         for shown in read.shown:
             acquire = acquires.get(shown.call)
-            if acquire is None and not shown.call and read.ended >= keys_since:
-                continue  # A router holds the name for a moment when a key must recall an agent or a cache.
             if acquire is None:
-                yield f"{read} showed a holder (token {shown.token}, {shown.call!r}) that nobody had asked for"
+                if not any(_is_recall_for(call, shown, read) for call in acquires.values()):
+                    yield f"{read} showed a holder (token {shown.token}, {shown.call!r}) that nobody had asked for"
+            elif shown.is_key != (acquire.way == REDIS_PY):
+                yield f"{read} showed {acquire} as {'a Redis key' if shown.is_key else 'an ordinary hold'}"
             elif acquire.outcome == Outcome.FAILED and acquire.ended < read.began:
                 yield f"{acquire} ({acquire.error}) failed for certain, but {read} showed it under token {shown.token}"
             elif acquire.granted and acquire.token < shown.token:
                 yield f"{acquire} was granted again, under token {shown.token}, as {read} showed"
+
+
+def _is_recall_for(acquire: Call, shown: Shown, read: Call) -> bool:
+    """Return whether a read may have shown the hold that a router took in order to create the key of ``acquire``.
+
+    The key replaces that hold. If the key was not created, the router releases the hold after its reply, or it expires.
+    """
+    if shown.call != RECALL or shown.is_key or shown.mode != Mode.EXCLUSIVE:
+        return False
+    if acquire.way != REDIS_PY or read.ended < acquire.began:
+        return False
+    if acquire.granted:
+        return read.began <= acquire.ended and shown.token < acquire.token
+    return read.began <= acquire.ended + EXCUSED_S
 
 
 def _free_is_free(calls: list[Call], closed: list[tuple[float, float]]) -> Iterator[str]:

@@ -238,4 +238,6 @@ def outcome_of(error: BaseException) -> Outcome:
 
 def _shown(holder: holdfast.HolderInfo, capacity: int) -> Shown:
     mode = Mode.PERMITS if capacity else Mode.SHARED if holder.shared else Mode.EXCLUSIVE
-    return Shown(holder.token, holder.metadata.decode(), mode, holder.permits, holder.delegated)
+    return Shown(
+        holder.token, holder.metadata.decode(), mode, holder.permits, holder.delegated, bool(holder.redis_type)
+    )

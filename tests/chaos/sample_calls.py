@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from math import inf
 
-from .events import Mode, Op, Outcome, Shown
+from .events import REDIS_PY, Mode, Op, Outcome, Shown
 from .history import Call
 
 NAME = "a"
@@ -42,5 +42,5 @@ def asked(call: str, began: float, ended: float = inf, outcome: Outcome = Outcom
 
 
 def get(began: float, ended: float, *shown: Call, call: str = "get") -> Call:
-    holders = tuple(Shown(one.token, one.id, one.mode, one.permits) for one in shown)
+    holders = tuple(Shown(one.token, one.id, one.mode, one.permits, is_key=one.way == REDIS_PY) for one in shown)
     return Call(f"{call} {began}", Op.GET, NAME, began, ended, Outcome.OK, shown=holders)

@@ -7,9 +7,9 @@ from math import inf
 
 import pytest
 
-from .events import Mode, Op, Outcome
+from .events import REDIS_PY, Mode, Op, Outcome, Shown
 from .history import Call, History
-from .judge import violations
+from .judge import RECALL, violations
 from .sample_calls import NAME, asked, get, grant, release
 
 
@@ -287,6 +287,55 @@ GOOD = {name: make for name, make in list(globals().items()) if name.startswith(
 @pytest.mark.parametrize("name", GOOD)
 def test_valid_history_is_accepted(name: str) -> None:
     assert judged(*GOOD[name]()) == []
+
+
+KEY = replace(grant("key", 5, 2.0, 3.0), way=REDIS_PY)
+REFUSED_KEY = replace(asked("key", 2.0, 3.0, Outcome.FAILED, "LockTimeout"), way=REDIS_PY)
+UNANSWERED_KEY = replace(asked("key", 2.0), way=REDIS_PY)
+RECALLING = Shown(4, RECALL, Mode.EXCLUSIVE)
+
+
+def showing(at: float, shown: Shown) -> Call:
+    return replace(get(at, at + 0.1), shown=(shown,))
+
+
+@pytest.mark.parametrize(("acquire", "at"), [(KEY, 2.5), (REFUSED_KEY, 3.5), (UNANSWERED_KEY, 9.0)])
+def test_hold_that_a_router_takes_for_a_redis_key_is_accepted(acquire: Call, at: float) -> None:
+    assert judged(acquire, showing(at, RECALLING)) == []
+
+
+UNEXPLAINED = {
+    "without metadata": (KEY, 2.5, Shown(4, "", Mode.EXCLUSIVE)),
+    "shared": (KEY, 2.5, Shown(4, RECALL, Mode.SHARED)),
+    "a key itself": (KEY, 2.5, Shown(4, RECALL, Mode.EXCLUSIVE, is_key=True)),
+    "for another interface": (replace(KEY, way=""), 2.5, RECALLING),
+    "before the acquire": (KEY, 1.0, RECALLING),
+    "after the key was created": (KEY, 3.5, RECALLING),
+    "with a later token than the key": (KEY, 2.5, Shown(6, RECALL, Mode.EXCLUSIVE)),
+    "long after a refusal": (REFUSED_KEY, 70.0, RECALLING),
+}
+
+
+@pytest.mark.parametrize("case", UNEXPLAINED)
+def test_holder_that_no_redis_key_explains_is_rejected(case: str) -> None:
+    acquire, at, shown = UNEXPLAINED[case]
+    assert "nobody had asked for" in judged(acquire, showing(at, shown))[0]
+
+
+def test_hold_for_a_redis_key_must_not_overlap_another_holder() -> None:
+    assert judged(KEY, grant(*A, seen=2.9), showing(2.5, RECALLING))
+
+
+def test_redis_key_is_judged_like_any_other_grant() -> None:
+    assert judged(KEY, get(3.5, 3.6, KEY)) == []
+    assert "failed for certain" in judged(REFUSED_KEY, get(3.5, 3.6, KEY))[0]
+    assert "granted again" in judged(KEY, get(3.5, 3.6, replace(KEY, token=6)))[0]
+
+
+def test_holder_must_be_a_redis_key_exactly_if_a_redis_client_acquired_it() -> None:
+    ordinary = replace(KEY, way="")
+    assert "as an ordinary hold" in judged(KEY, get(3.5, 3.6, ordinary))[0]
+    assert "as a Redis key" in judged(ordinary, get(3.5, 3.6, KEY))[0]
 
 
 def test_gap_is_the_longest_interval_without_grants_around_a_fault() -> None:

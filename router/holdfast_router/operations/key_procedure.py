@@ -25,7 +25,7 @@ from holdfast.protocol.limits import KEY_TTL_MS_MAX, METADATA_BYTES_MAX
 from holdfast.protocol.names import check_name
 from holdfast.protocol.permissions import check_permission
 from holdfast.protocol.redis_keys import FOREVER, KeyType, KeyView, key_digest, key_view
-from holdfast.protocol.tenants import KeyRole
+from holdfast.protocol.tenants import KeyRole, Quotas
 
 from .callers import Caller
 from .key_state import NONE, STRING, Key, KeyState
@@ -42,6 +42,8 @@ A longer run also ends the guessing, because guesses run before the command is a
 """
 RECALL_TTL_MS: Final = 1000
 """The TTL of the ordinary hold through which the router takes a name from negative caches or from an agent."""
+RECALL_METADATA: Final = b"holdfast: creating a Redis key"
+"""The metadata of that hold, which tells an operator what it is. It is cut to the tenant's quota."""
 
 FREE: Final = KeyState()
 _GUESSED_TTL_MS: Final = 1000
@@ -91,7 +93,7 @@ class Procedure(Generic[T]):
                 return  # Another value would make no difference.
             self._run(KeyState(STRING, value, _GUESSED_TTL_MS, _GUESSED_DEADLINE), key.name)
 
-    async def finish(self, core: ClientCore, longest_ttl_ms: int) -> None:
+    async def finish(self, core: ClientCore, quotas: Quotas) -> None:
         """Repeat the function until its write succeeds, or until it writes nothing to the real state."""
         name = self.key.name
         if name is None:
@@ -102,7 +104,7 @@ class Procedure(Generic[T]):
             self._run_on_real(await _read(core, name), name)
         while self.has_write:
             try:
-                state = await self._write(core, name, longest_ttl_ms)
+                state = await self._write(core, name, quotas)
             except (InvalidArgument, QuotaExceeded):
                 # The function may write something else, or nothing, to the real state.
                 state = await _read(core, name)
@@ -118,7 +120,7 @@ class Procedure(Generic[T]):
             raise self._error
         return self._reply
 
-    async def _write(self, core: ClientCore, name: str, longest_ttl_ms: int) -> KeyState | None:
+    async def _write(self, core: ClientCore, name: str, quotas: Quotas) -> KeyState | None:
         """Send the write of the last run. Return None if it succeeded, and otherwise the real state."""
         check_permission(self._caller.principal, KeyRole.LOCKS, name)
         key, initial = self.key, self.key.initial
@@ -136,7 +138,7 @@ class Procedure(Generic[T]):
         else:
             status, _, detail = await self._send(core, Kind.CREATE, name, options, ttl_ms)
             if status == Status.CHANGED:
-                status, _, detail = await self._recall(core, name, options, ttl_ms, longest_ttl_ms)
+                status, _, detail = await self._recall(core, name, options, ttl_ms, quotas)
         if status == Status.OK:
             return None
         if status not in (Status.BUSY, Status.CHANGED):
@@ -144,10 +146,11 @@ class Procedure(Generic[T]):
         view = None if detail is None else msgspec.convert(detail, KeyView)
         return await _read(core, name) if view is None or view.value is None else _state_of(core, view)
 
-    async def _recall(self, core: ClientCore, name: str, options: Options, ttl_ms: int, longest_ttl_ms: int) -> Answer:
+    async def _recall(self, core: ClientCore, name: str, options: Options, ttl_ms: int, quotas: Quotas) -> Answer:
         """Acquire the name, which recalls its negative caches or delegated hold, and replace that hold with the key."""
-        attribution = attributed(Options(), self._caller, core.group_of(name))
-        hold = Hold(core, name, min(RECALL_TTL_MS, longest_ttl_ms), 0, attribution, None, True)
+        labelled = Options(metadata=RECALL_METADATA[: quotas.metadata_bytes])
+        attributed(labelled, self._caller, core.group_of(name))
+        hold = Hold(core, name, min(RECALL_TTL_MS, quotas.ttl_ms), 0, labelled, None, True)
         hold.trace = trace_context()
         try:
             await acquire_for_caller(hold)

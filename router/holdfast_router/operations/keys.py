@@ -22,7 +22,7 @@ from holdfast.protocol.limits import KEY_TTL_MS_MAX, LIST_PAGE_MAX, SLOTS
 from holdfast.protocol.names import slot_of
 from holdfast.protocol.permissions import check_permission
 from holdfast.protocol.redis_keys import KeyType, key_view
-from holdfast.protocol.tenants import KeyRole
+from holdfast.protocol.tenants import KeyRole, Quotas
 
 from .callers import Caller
 from .deadlines import Deadlines, Timeout
@@ -74,14 +74,14 @@ class KeyOperations:
         charge: Callable[[int, int], None],
         audited: Callable[[Caller, str, str], AbstractAsyncContextManager[None]],
         watch: Callable[[Caller, Watch], Awaitable[Shown]],
-        longest_ttl_ms: Callable[[int], int],
+        quotas_of: Callable[[int], Quotas],
     ) -> None:
         self._core_of = core_of
         self._admitted = admitted
         self._charge = charge
         self._audited = audited
         self._watch = watch
-        self._longest_ttl_ms = longest_ttl_ms
+        self._quotas_of = quotas_of
         self._deadlines = Deadlines()
 
     async def run(
@@ -134,7 +134,7 @@ class KeyOperations:
 
     async def _finish(self, procedure: Procedure[T], caller: Caller, _: Struct) -> object:
         """Finish an admitted command, and return its effect in the form that the priority budget understands."""
-        await procedure.finish(self._core_of(caller.tenant), self._longest_ttl_ms(caller.tenant))
+        await procedure.finish(self._core_of(caller.tenant), self._quotas_of(caller.tenant))
         if not procedure.has_write:
             return _NO_EFFECT
         if procedure.key.exists and procedure.key.wrote_ttl:

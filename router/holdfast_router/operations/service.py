@@ -24,7 +24,7 @@ from holdfast.protocol.errors import NotFound
 from holdfast.protocol.frames import encode
 from holdfast.protocol.messages import GroupRole, Refusal, SlotTable, refusal_of
 from holdfast.protocol.permissions import check_permission, check_tenant
-from holdfast.protocol.tenants import KeyRole, Principal
+from holdfast.protocol.tenants import KeyRole, Principal, Quotas
 
 from ..admin.service import Administration
 from ..admission.decision import RateLimitStatus
@@ -108,7 +108,7 @@ class Operations:
         authenticate: Callable[[str, str], Principal],
         table: Callable[[], SlotTable | None],
         roles: Callable[[], list[GroupRole]],
-        longest_ttl_ms: Callable[[int], int],
+        quotas_of: Callable[[int], Quotas],
         formed_groups: int,
     ) -> None:
         self._authenticate = authenticate
@@ -139,14 +139,14 @@ class Operations:
             self._core_of, self._holding_core_of, signer, secrets, self._leaders, formed_groups
         )
         self._recipes = RecipeOperations(self._core_of, self._holding_core_of, self._locks, signer, secrets)
-        self._sessions = SessionOperations(self._core_of, signer, longest_ttl_ms, self._leaders, formed_groups)
+        self._sessions = SessionOperations(self._core_of, signer, quotas_of, self._leaders, formed_groups)
         self.keys = KeyOperations(
             core_of=self._key_core_of,
             admitted=self._admitted,
             charge=limiter.charge_unpaid,
             audited=self._audited,
             watch=self.watch,
-            longest_ttl_ms=longest_ttl_ms,
+            quotas_of=quotas_of,
         )
 
     def caller(self, key: str, address: str = "", request: bytes = b"") -> Caller:

@@ -27,7 +27,7 @@ from holdfast.protocol.limits import INCARNATION_BYTES, SESSION_ID_BYTES, TOKEN_
 from holdfast.protocol.messages import META_GROUP
 from holdfast.protocol.permissions import check_permission
 from holdfast.protocol.session_notes import Note, PartView
-from holdfast.protocol.tenants import KeyRole
+from holdfast.protocol.tenants import KeyRole, Quotas
 
 from .callers import Caller
 from .local_link import Leaders, ask, gather_page
@@ -55,14 +55,14 @@ class SessionOperations:
         self,
         core_of: Callable[[int], ClientCore],
         signer: TextSigner,
-        longest_ttl_ms: Callable[[int], int],
+        quotas_of: Callable[[int], Quotas],
         leaders: Leaders = dict,
         formed_groups: int = 0,
     ) -> None:
-        """Create the operations. ``longest_ttl_ms`` returns a tenant's maximum TTL, as last known to this router."""
+        """Create the operations. ``quotas_of`` returns a tenant's quotas, as last known to this router."""
         self._core_of = core_of
         self._signer = signer
-        self._longest_ttl_ms = longest_ttl_ms
+        self._quotas_of = quotas_of
         self._leaders = leaders
         self._formed_groups = formed_groups
 
@@ -79,7 +79,7 @@ class SessionOperations:
         metadata = metadata_of(asked.metadata)
         if caller.request:
             # Check the quota here: the short initial TTL always passes it, and keepalives are shortened silently.
-            if asked.ttl_ms > (longest_ms := self._longest_ttl_ms(caller.tenant)):
+            if asked.ttl_ms > (longest_ms := self._quotas_of(caller.tenant).ttl_ms):
                 raise refusal(Status.QUOTA_TTL, longest_ms, "", None)
             until_ms = await _open(parts, groups, metadata, caller.process, is_shared=True)
         else:

@@ -12,7 +12,7 @@ from holdfast.protocol.administration import EndSession, ListLocks
 from holdfast.protocol.changes import Note
 from holdfast.protocol.errors import HoldfastError, InvalidArgument, NotFound, OutcomeUnknown, Unavailable
 from holdfast.protocol.frames import Answers, Kind, Options, Status
-from holdfast.protocol.tenants import KeyRole, Principal
+from holdfast.protocol.tenants import PLANS, KeyRole, Principal
 from holdfast_router.admin.locks import LockAdmin, StateBefore
 from holdfast_router.admission.limiter import AdminLimiter
 from holdfast_router.meta.client import InternalClient, MetadataClient
@@ -100,7 +100,7 @@ async def test_partial_end_of_a_session_without_notes_has_unknown_outcome(
     groups = [SimpleNamespace(number=number) for number in (1, 2)]
     core = SimpleNamespace(all_groups=lambda: groups, group=lambda number: groups[number - 1])
     signer = TextSigner("secret")
-    operations = sessions.SessionOperations(lambda _: cast(ClientCore, core), signer, lambda _: 1000)
+    operations = sessions.SessionOperations(lambda _: cast(ClientCore, core), signer, lambda _: PLANS["free"].quotas)
     asked = requests.EndSession(session=signer.sign(1, SESSION, SessionKey(bytes(16), 1000)))
     with pytest.raises(error) as caught:
         await operations.end(Caller(Principal(1, "key", KeyRole.LOCKS), 0.0), asked)

@@ -14,7 +14,7 @@ import pytest
 
 from holdfast.core.client import ClientCore
 from holdfast.protocol.frames import Kind
-from holdfast.protocol.tenants import KeyRole, Principal
+from holdfast.protocol.tenants import PLANS, KeyRole, Principal
 from holdfast_router.operations import Caller
 from holdfast_router.operations.locks import LockOperations
 from holdfast_router.operations.requests import Acquire, CreateSession, KeepSession
@@ -42,7 +42,7 @@ class Router(Peer):
         self.core.vouched = True
         signer = TextSigner("secret")
         self.locks_of = LockOperations(lambda _: self.core, lambda _: self.core, signer, HoldSecrets("secret"))
-        self.sessions_of = SessionOperations(lambda _: self.core, signer, lambda _: 1 << 40)
+        self.sessions_of = SessionOperations(lambda _: self.core, signer, lambda _: PLANS["unlimited"].quotas)
         world.peers.append(self)
         self.connect()
         world.settle()

@@ -18,7 +18,7 @@ from holdfast.protocol.limits import KEY_TTL_MS_MAX, METADATA_BYTES_MAX
 from holdfast_router.admission.decision import RATE, Denied
 from holdfast_router.admission.limiter import RateLimiter
 from holdfast_router.console.recipes import FINDERS
-from holdfast_router.operations import Caller, keys
+from holdfast_router.operations import Caller, key_procedure, keys
 from holdfast_router.operations.key_procedure import PRIORITY_STEPS_MAX
 from holdfast_router.operations.key_state import SORTED_SET, STRING, Locked
 from holdfast_router.operations.keys import error_text
@@ -190,6 +190,22 @@ async def test_key_is_created_only_after_negative_caches_are_recalled(user, sent
         assert sent.count(Kind.CREATE) == 2
         (holder,) = (await client.get("cached", cache=True)).holders
     assert (holder.redis_type, holder.metadata, holder.persistent) == ("string", b"mine", False)
+
+
+@pytest.mark.parametrize(("quota", "metadata"), [(256, b"holdfast: creating a Redis key"), (4, b"hold")])
+async def test_hold_that_recalls_says_what_it_is_within_the_metadata_quota(user, monkeypatch, quota, metadata):
+    user, holders, write = await user.new_tenant(metadata_bytes=quota), [], key_procedure.write
+
+    async def look_and_write(*arguments):
+        holders.extend((await client.get("cached")).holders)
+        return await write(*arguments)
+
+    await user.router.listen("127.0.0.1", 0, None)
+    async with holdfast.connect(f"holdfast://{user.router.address}", user.api_key) as client:
+        assert not (await client.get("cached", cache=True)).held
+        monkeypatch.setattr(key_procedure, "write", look_and_write)
+        assert await user.run("cached", take)
+    assert [(holder.redis_type, holder.metadata) for holder in holders] == [("", metadata)]
 
 
 async def test_key_without_ttl_is_shown_as_such_and_is_broken_only_at_once(user):
