@@ -105,6 +105,13 @@ def test_set_shows_each_step_once_and_outlasts_a_failing_router(router, capfd):
     assert router.requests == [SetCluster(3), *[ShowCluster()] * 5]
 
 
+def test_wait_warns_of_a_node_that_is_down_in_a_settled_cluster(router, capfd):
+    assert run_program(["cluster", "wait"]) == 0
+    out, err = capfd.readouterr()
+    assert out.startswith("cluster c1 is settled")
+    assert err == "holdfast: warning: node 3 at 10.0.0.3:7001 does not respond\n"
+
+
 def test_no_wait_returns_once_the_change_is_recorded(router):
     router.responses = [GROWING]
     assert run_program(["cluster", "set", "--replicas", "3", "--yes", "--no-wait"]) == 0

@@ -240,6 +240,10 @@ def _print_result(state: ClusterInfo, *, as_json: bool) -> None:
         print_json(state)
     else:
         print(_summary(state))
+        # "Settled" says nothing about health, and would otherwise suggest that a lost node has been replaced.
+        for node in state.nodes:
+            if not node.up:
+                note(f"warning: node {node.node} at {printable(node.address)} does not respond")
         _warn(state)
 
 
