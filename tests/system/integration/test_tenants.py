@@ -283,6 +283,19 @@ def test_every_meta_node_writes_audit_log_to_file(cluster: LocalCluster) -> None
         assert [json.loads(line)["seq"] for line in kept.splitlines()] == known[::-1]
 
 
+def test_key_create_names_the_tenant_that_it_has_chosen(
+    cluster: LocalCluster, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.setenv("HOLDFAST_URL", cluster.url)
+    monkeypatch.setenv("HOLDFAST_API_KEY", cluster.api_key)
+    for operator_key, tenant in ((cluster.operator_key, "operator"), ("", "default")):
+        monkeypatch.setenv("HOLDFAST_OPERATOR_KEY", operator_key)
+        assert run_program(["key", "create", "named", "--role", "read"]) == 0
+        said = capsys.readouterr()
+        assert f" for tenant {tenant}; save the API key" in said.err
+        assert run_program(["key", "revoke", said.out.strip()]) == 0
+
+
 def test_admin_commands_work_end_to_end(
     cluster: LocalCluster, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
