@@ -29,6 +29,7 @@ def test_commands_back_up_recover_the_key_and_restore_a_cluster_that_accepts_it(
         return run(["sh", "-ec", script], {**os.environ, **cluster.environment, "PATH": path, **variables})
 
     with old:
+        (tmp_path / "tls").symlink_to(old.directory / "tls")  # The page uses the folder of docs/operations/tls.md.
         shell(back_up, old)
         assert "cluster.backup" in shell(audit, old)
         key = shell(recover, old).strip()
