@@ -43,7 +43,7 @@ class Server:
         directory: Path | None = None,
     ) -> None:
         self._command = list(command)
-        self._log = log
+        self.log = log
         self._guardian = guardian
         self._user = user
         self._directory = directory or log.parent
@@ -58,7 +58,7 @@ class Server:
         return self._process is not None and self._process.poll() is None
 
     def start(self) -> None:
-        with self._log.open("ab") as log:
+        with self.log.open("ab") as log:
             self._process = subprocess.Popen(
                 self._command,
                 stdin=subprocess.DEVNULL,
@@ -123,7 +123,7 @@ class Server:
             time.sleep(0.05)
 
     def _tail(self) -> str:
-        lines = self._log.read_text(errors="replace").splitlines()[-LOG_TAIL_LINES:]
+        lines = self.log.read_text(errors="replace").splitlines()[-LOG_TAIL_LINES:]
         return "".join(f"\n  {line}" for line in lines)
 
 

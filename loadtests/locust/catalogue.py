@@ -19,6 +19,8 @@ SCENARIOS: Final[dict[str, tuple[str, ...]]] = {
 """The classes in ``scenarios`` that make up each named scenario."""
 INTERFACES: Final = ("sdk", "grpc", "http")
 SHAPES: Final = ("steps", "spike", "soak")
+NOISY_TENANT: Final = 1
+"""The index of the tenant that floods the service."""
 
 
 def user_class(interface: str, scenario: str) -> str:

@@ -5,6 +5,10 @@ from __future__ import annotations
 import time
 from collections.abc import Callable
 from dataclasses import dataclass, field
+from typing import Final
+
+VIOLATION: Final = "promise"
+"""The operation name under which a violation is counted."""
 
 
 @dataclass(slots=True)
@@ -45,3 +49,7 @@ class GrantChecker:
 
     def release(self, name: str, token: int) -> None:
         self._names[name].holders.pop(token, None)
+
+    def forget(self, name: str) -> None:
+        """Drop the record of a name that will never be granted again."""
+        self._names.pop(name, None)

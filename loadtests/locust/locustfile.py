@@ -24,7 +24,7 @@ from holdfast.errors import InvalidArgument
 from holdfast.locust import Outcome, RequestFailed
 from holdfast.protocol.typed import variable
 from loadtests.locust import scenarios
-from loadtests.locust.catalogue import INTERFACES, SCENARIOS, user_class
+from loadtests.locust.catalogue import INTERFACES, NOISY_TENANT, SCENARIOS, user_class
 from loadtests.locust.figures import Figures
 from loadtests.locust.plans import Turn
 from loadtests.locust.shapes import SHAPES, PlannedShape
@@ -58,6 +58,7 @@ def _options(parser: LocustArgumentParser) -> None:
         default=0,
         help="operations per second allowed for each temporary tenant; 0 uses the plan's limit",
     )
+    add("--noisy-rate", type=int, default=0, help="a different --tenant-rate for the flooding tenant")
     add("--rate", type=float, default=10.0, help="maximum scenario steps per second for each user")
     add(
         "--shape",
@@ -115,6 +116,8 @@ class Recording:
             if options.tenants:
                 host = self._environment.host or ""
                 self._administration.make(host, options.tenants, options.plan, options.tenant_rate)
+                if options.noisy_rate:
+                    self._administration.limit(NOISY_TENANT, options.noisy_rate)
                 options.api_keys = [made.api_key for made in self._administration.made[: options.tenants]]
             else:
                 options.api_keys = [options.api_key or key_of_environment()]

@@ -29,10 +29,9 @@ class Report(msgspec.Struct):
 
 def make(directory: Path, bounds: Bounds) -> Report:
     """Write ``report.json``, ``report.md`` and, if matplotlib is installed, the chart."""
-    figures = msgspec.json.decode((directory / FIGURES).read_bytes(), type=Figures)
+    figures = Figures.read(directory / FIGURES)
     steps = verdict.steps_of(figures)
-    failed = sum(row.cell.of(Outcome.FAILED) for row in figures.rows)
-    report = Report(_verdict(figures, steps, bounds), bounds, steps, failed)
+    report = Report(_verdict(figures, steps, bounds), bounds, steps, figures.failed)
     (directory / "report.json").write_bytes(msgspec.json.format(msgspec.json.encode(report), indent=1))
     try:
         plots.draw(figures, directory / CHART)

@@ -12,7 +12,7 @@ import signal
 import subprocess
 import sys
 import time
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Iterable, Mapping
 from datetime import UTC, datetime
 from pathlib import Path
 
@@ -24,8 +24,8 @@ from holdfast.protocol.installation import uncompiled_advice
 
 from . import report
 from .catalogue import INTERFACES, SCENARIOS, SHAPES, user_classes
-from .cpu_monitor import CpuMonitor
 from .figures import Figures
+from .monitor import Monitor, Watched
 from .verdict import Bounds
 
 ROOT = Path(__file__).parents[2]
@@ -44,65 +44,83 @@ class LoadFailed(Exception):
 def run(options: argparse.Namespace, out: Path) -> report.Report:
     """Run the test and write its report. Raises :class:`LoadFailed`, or ``ClusterError`` if the cluster does not
     start."""
+    words = ["--scenario", ", ".join(options.scenario), "--shape", options.shape]
+    words += ["-u", str(options.users), "--rate", str(options.rate)]
+    words += ["--tenants", str(options.tenants), "--plan", options.plan, "--tenant-rate", str(options.tenant_rate)]
+    words += ["--processes", str(options.workers)] if options.workers else []
+    words += ["-f", str(LOCUSTFILE), *user_classes(options.through, options.scenario)]
+    with LocalCluster(tls=options.tls) as cluster:
+        servers = [Watched(name, pid) for name, pid in cluster.pids.items()]
+        run_locust(cluster, servers, words, options.seconds, out)
+    return report.make(out, Bounds(options.p99_ms, options.refused))
+
+
+def run_locust(
+    cluster: LocalCluster,
+    servers: Iterable[Watched],
+    words: list[str],
+    seconds: int,
+    out: Path,
+    *,
+    variables: Mapping[str, str] | None = None,
+    meanwhile: Callable[[Monitor], None] = lambda _: None,
+) -> Figures:
+    """Run Locust with the options in ``words``, call ``meanwhile``, and return the results, which are also in ``out``.
+
+    ``variables`` are added to Locust's environment. Raises :class:`LoadFailed`.
+    """
     out.mkdir(parents=True, exist_ok=True)
-    with LocalCluster(tls=options.tls) as cluster, (out / "locust.log").open("wb") as log:
+    (out / report.FIGURES).unlink(missing_ok=True)
+    deadline = time.monotonic() + seconds + FINISH_S + SLACK_S
+    with (out / "locust.log").open("wb") as log:
         load = subprocess.Popen(
-            _command(options, out),
+            [*_command(seconds, out), *words],
             cwd=ROOT,
-            env={**os.environ, **_addresses(cluster)},
+            env={**os.environ, **cluster.environment, "LOCUST_HOST": cluster.http_url, **(variables or {})},
             stdin=subprocess.DEVNULL,
             stdout=log,
             stderr=subprocess.STDOUT,
             process_group=0,
             preexec_fn=cluster.guardian.enlist,  # noqa: PLW1509 - the hook takes no locks
         )
-        try:
-            with CpuMonitor(cluster.pids, load.pid) as watch:
-                _await_end(load.pid, options.seconds + FINISH_S + SLACK_S, out)
-        finally:
-            os.killpg(load.pid, signal.SIGKILL)
-            cluster.guardian.drop(load.pid)
-            load.wait()
+    try:
+        with Monitor(servers, load.pid) as monitor:
+            meanwhile(monitor)
+            _await_end(load.pid, deadline, out)
+    finally:
+        os.killpg(load.pid, signal.SIGKILL)
+        cluster.guardian.drop(load.pid)
+        load.wait()
     if not (out / report.FIGURES).exists():
         raise LoadFailed(f"Locust exited with code {load.returncode} and wrote no results{_tail(out)}")
-    _complete(out / report.FIGURES, watch)
-    made = report.make(out, Bounds(options.p99_ms, options.refused))
-    if load.returncode and not made.failed:
+    figures = _complete(out / report.FIGURES, monitor)
+    if load.returncode and not figures.failed:
         raise LoadFailed(f"Locust exited with code {load.returncode}{_tail(out)}")
-    return made
+    return figures
 
 
-def _await_end(pid: int, timeout_s: float, out: Path) -> None:
+def _await_end(pid: int, deadline: float, out: Path) -> None:
     """Wait for Locust to exit without reaping it, so that its ID is not reused before the guardian has dropped it."""
-    deadline = time.monotonic() + timeout_s
     while os.waitid(os.P_PID, pid, os.WEXITED | os.WNOHANG | os.WNOWAIT) is None:
         if time.monotonic() > deadline:
             raise LoadFailed(f"Locust did not exit in time{_tail(out)}")
         time.sleep(POLL_S)
 
 
-def _addresses(cluster: LocalCluster) -> dict[str, str]:
-    return {**cluster.environment, "LOCUST_HOST": cluster.http_url}
-
-
-def _command(options: argparse.Namespace, out: Path) -> list[str]:
-    words = [sys.executable, "-m", "locust", "-f", str(LOCUSTFILE), "--headless", "--only-summary"]
+def _command(seconds: int, out: Path) -> list[str]:
+    words = [sys.executable, "-m", "locust", "--headless", "--only-summary", "-t", f"{seconds}s"]
     words += ["--html", str(out / "locust.html"), "--stop-timeout", str(FINISH_S)]
-    words += ["--figures", str(out / report.FIGURES), "--scenario", ", ".join(options.scenario)]
-    words += ["--shape", options.shape]
-    words += ["-u", str(options.users), "-t", f"{options.seconds}s", "--rate", str(options.rate)]
-    words += ["--tenants", str(options.tenants), "--plan", options.plan, "--tenant-rate", str(options.tenant_rate)]
-    words += ["--processes", str(options.workers)] if options.workers else []
-    return [*words, *user_classes(options.through, options.scenario)]
+    return [*words, "--figures", str(out / report.FIGURES)]
 
 
-def _complete(path: Path, watch: CpuMonitor) -> None:
-    figures = msgspec.json.decode(path.read_bytes(), type=Figures)
-    figures.used = watch.used
+def _complete(path: Path, monitor: Monitor) -> Figures:
+    figures = Figures.read(path)
+    figures.used = monitor.used
     figures.machine = msgspec.to_builtins(bench_report.machine())
     figures.machine["servers"] = "not compiled" if uncompiled_advice() else "compiled"
     figures.commit = bench_report.commit()
     path.write_bytes(msgspec.json.encode(figures))
+    return figures
 
 
 def _tail(out: Path) -> str:

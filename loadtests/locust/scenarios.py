@@ -9,6 +9,7 @@ from typing import ClassVar, Final
 
 from holdfast.locust import Grant, Outcome, RequestFailed
 
+from .catalogue import NOISY_TENANT
 from .user import TenantUser
 from .zipf import Zipf
 
@@ -116,8 +117,9 @@ class Quiet(Uncontended):
 class Flood(Uncontended):
     """A user of the flooding tenant, who sends as fast as possible and ignores Retry-After. The verdict excludes it."""
 
-    tenant: ClassVar[int | None] = 1
+    tenant: ClassVar[int | None] = NOISY_TENANT
     label: ClassVar[str] = "flood"
+    is_judged: ClassVar[bool] = False
     pace: ClassVar[float] = 0.0
 
     def backoff(self, error: RequestFailed) -> float:

@@ -41,6 +41,10 @@ class Administration:
             result = self._post({"type": "tenant.create", "id": tenant, "plan": plan, "quotas": quotas})
             self.made.append(CreatedTenant(tenant, result["api_key"]))
 
+    def limit(self, index: int, rate: int) -> None:
+        """Set the rate limit and the burst of one of the tenants."""
+        self._post({"type": "tenant.set", "tenant": self.made[index].tenant, "quotas": {"rate": rate, "burst": rate}})
+
     def remove(self) -> None:
         """Delete the tenants that were created."""
         while self.made:

@@ -13,7 +13,7 @@ from locust.exception import StopUser
 from holdfast.locust import HoldfastUser, Outcome, RequestFailed
 from holdfast.locust._target import address_of, grpc_url, without_credentials
 
-from .grant_checker import GrantChecker
+from .grant_checker import VIOLATION, GrantChecker
 from .operations import CheckedOperations
 
 
@@ -30,7 +30,9 @@ class TenantUser(CheckedOperations, HoldfastUser):
 
     abstract = True
     label: ClassVar[str] = ""
-    """A prefix for this user's operation names. Users with a label are excluded from the verdict."""
+    """A prefix for this user's operation names."""
+    is_judged: ClassVar[bool] = True
+    """Whether this user's operations count towards the verdict."""
     tenant: ClassVar[int | None] = None
     """The index of this user's tenant, or None to assign tenants in rotation."""
     pace: ClassVar[float] = 1.0
@@ -55,7 +57,7 @@ class TenantUser(CheckedOperations, HoldfastUser):
         return self._key or None
 
     def context(self) -> dict[str, Any]:
-        return {"judged": not self.label}
+        return {"judged": self.is_judged}
 
     def prepare(self) -> None:
         """Prepare the scenario. The default does nothing."""
@@ -63,12 +65,15 @@ class TenantUser(CheckedOperations, HoldfastUser):
     def step(self) -> None:
         raise NotImplementedError
 
+    def choose_tenant(self, count: int) -> int:
+        """Return the index of this user's tenant, which is below ``count``."""
+        return (next(TenantUser._numbers) if self.tenant is None else self.tenant) % count
+
     def _join_tenant(self) -> None:
         keys = self.options.api_keys
         if not keys:
             raise StopUser  # The tenants could not be created.
-        number = next(TenantUser._numbers) if self.tenant is None else self.tenant
-        self._key = keys[number % len(keys)]
+        self._key = keys[self.choose_tenant(len(keys))]
         self.checker = TenantUser._checkers[self._key]
         self.own = f"load/{secrets.token_hex(6)}"
         """The prefix of the lock names that only this user uses."""
@@ -91,7 +96,7 @@ class TenantUser(CheckedOperations, HoldfastUser):
         super()._report(f"{self.label} {verb}".strip(), took_ms, error)
 
     def report_violation(self, fault: str) -> None:
-        verb = f"{self.label} promise".strip()
+        verb = f"{self.label} {VIOLATION}".strip()
         self.environment.events.request.fire(
             request_type="CHECK",
             name=verb,

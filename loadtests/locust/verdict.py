@@ -10,8 +10,8 @@ import msgspec
 
 from holdfast.locust import Outcome
 
-from .cpu_monitor import OTHERS
 from .figures import Figures
+from .monitor import OTHERS
 from .plans import RAMP_S
 from .timeline import Cell, Row, together
 

@@ -1,0 +1,119 @@
+"""Run a soak through Locust against a new local cluster, and judge it: ``python -m loadtests.soak``.
+
+The exit code is 0 if the soak has passed, 1 if it has failed, and 2 if it could not run.
+"""
+
+from __future__ import annotations
+
+import argparse
+import shutil
+import sys
+import time
+from datetime import UTC, datetime
+from pathlib import Path
+
+import msgspec
+from rich.console import Console
+
+from holdfast.cluster import ClusterError
+from holdfast.errors import HoldfastError
+from loadtests.harness.local_agent import local_agent
+from loadtests.harness.servers import PeerFailed
+from loadtests.harness.tables import numbers, table_of
+from loadtests.locust import report
+from loadtests.locust.figures import Figures
+from loadtests.locust.monitor import Monitor, Watched
+from loadtests.locust.run import LOCUSTFILE, LoadFailed, run_locust
+from loadtests.locust.verdict import Bounds
+
+from . import plan
+from .cluster import TIMEOUT_S, SoakCluster
+from .growth import MIB
+from .verdict import Course, all_growths, checks
+
+USERS_FILE = Path(__file__).with_name("users.py")
+COURSE = "course.json"
+
+
+def run(options: argparse.Namespace, out: Path) -> None:
+    """Run the soak, and write its results and the servers' logs to ``out``."""
+    course = Course(options.operations)
+    with SoakCluster(options.segment_mib * MIB) as cluster, local_agent(cluster) as (agent, agent_url):
+
+        def replace_node(monitor: Monitor) -> None:
+            time.sleep(plan.REPLACED_AT * options.seconds)
+            try:
+                course.replacement = cluster.replace_node(monitor)
+            except (ClusterError, HoldfastError) as error:
+                course.troubles.append(str(error))
+
+        watched_agent = Watched("agent", agent.pid, (agent.log.parent,))
+        variables = {plan.AGENT_VARIABLE: agent_url, "HOLDFAST_HELD_BY": "agent"}
+        try:
+            servers, words = [*cluster.watched(), watched_agent], _locust_options(options)
+            run_locust(cluster, servers, words, options.seconds, out, variables=variables, meanwhile=replace_node)
+        finally:
+            shutil.copytree(cluster.directory / "logs", out / "logs", dirs_exist_ok=True)
+            shutil.copy(agent.log, out / "logs")
+        course.servers = [server.name for server in (*cluster.watched(), watched_agent)]
+        try:
+            course.troubles += [f"replicas diverged: {found}" for found in cluster.status(TIMEOUT_S).diverged()]
+        except HoldfastError as error:
+            course.troubles.append(f"the router gave no status: {error}")
+    for log in sorted((out / "logs").iterdir()):
+        if "Traceback" in log.read_text(errors="replace"):
+            course.troubles.append(f"{log.name} has a traceback")
+    (out / COURSE).write_bytes(msgspec.json.encode(course))
+
+
+def _locust_options(options: argparse.Namespace) -> list[str]:
+    words = ["-f", f"{LOCUSTFILE},{USERS_FILE}", "--scenario", "mixed users", "--shape", "soak"]
+    words += ["--tenants", str(plan.TENANTS), "--plan", "standard", "--noisy-rate", str(plan.NOISY_RATE)]
+    return [*words, "--rate", str(options.rate), "-u", str(sum(plan.USERS.values())), *plan.USERS]
+
+
+def judge(out: Path) -> bool:
+    """Print the verdict on the results in ``out``, and return whether the soak has passed."""
+    figures = Figures.read(out / report.FIGURES)
+    course = msgspec.json.decode((out / COURSE).read_bytes(), type=Course)
+    table = table_of("Levels in each third of the run", ["process", "resource"])
+    numbers(table, ["first", "middle", "last", "allowed rise"])
+    for growth in all_growths(figures, course):
+        resource = growth.resource
+        levels = (f"{level:,.1f}" for level in (growth.first, growth.middle, growth.last, resource.allowed))
+        table.add_row(growth.process, f"{resource.field} {resource.unit}", *levels)
+    Console(width=120).print(table)
+    print(f"{report.make(out, Bounds()).verdict} Report: {out / 'report.md'}")
+    found = checks(figures, course)
+    passed = all(check.passed for check in found)
+    print(*found, f"The soak has {'passed' if passed else 'failed'}.", sep="\n")
+    return passed
+
+
+def parse_options(words: list[str] | None = None) -> argparse.Namespace:
+    parser = argparse.ArgumentParser(prog="python -m loadtests.soak", description=__doc__)
+    add = parser.add_argument
+    add("--seconds", type=int, default=plan.SECONDS, help="duration of the load (default: %(default)s)")
+    add("--operations", type=int, default=plan.OPERATIONS, help="fewest operations that pass (default: %(default)s)")
+    add("--rate", type=float, default=10.0, help="speed of all users; 10 asks for about 2,400 operations per second")
+    add("--segment-mib", type=int, default=plan.SEGMENT_MIB, help="size of a journal segment (default: %(default)s)")
+    add("--out", type=Path, help="directory for the results (default: a new one in load-reports/)")
+    add("--again", type=Path, metavar="DIRECTORY", help="run nothing, and judge the results of an earlier soak")
+    return parser.parse_args(words)
+
+
+def main() -> int:
+    options = parse_options()
+    out = options.again or options.out or Path("load-reports") / f"soak-{datetime.now(UTC):%Y%m%dT%H%M%SZ}"
+    try:
+        if not options.again:
+            print(f"The soak takes {options.seconds} s, and writes to {out}.", flush=True)
+            run(options, out.absolute())
+        return 0 if judge(out) else 1
+    except (LoadFailed, ClusterError, PeerFailed, OSError) as why:
+        print(why, file=sys.stderr)
+        return 2
+
+
+if __name__ == "__main__":
+    sys.exit(main())
