@@ -60,7 +60,7 @@ COMPILED_IF_ASKED := $(if $(COMPILE),$(COMPILED))
 	@HOLDFAST_COMPILE=1 HOLDFAST_PURE_PYTHON= $(BIN)/pip install --quiet --disable-pip-version-check --no-deps --target .venv/compiled-packages . || { echo "Compiling needs a C compiler and Python's headers (Debian: apt install gcc python3-dev). To run the source files instead, add COMPILE=0."; exit 1; }
 	@mv .venv/compiling $@  # keeps the start time, so that edits during the build trigger another
 
-.PHONY: help install compiled up test browser optional holders redis-suites digests soak monitoring stores slow elsewhere check fmt docs measure bench load compare sim mutants fuzz api coverage proto clean failover chaos extent recipes
+.PHONY: help install compiled up test browser optional holders redis-suites digests soak monitoring stores slow elsewhere check fmt docs measure bench load load-soak compare sim mutants fuzz api coverage proto clean failover chaos extent recipes
 help:  ## List the targets
 	@grep -E '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:[^#]*## /\t/' | expand -t 12
 
@@ -145,6 +145,9 @@ bench: .venv/load-installed $(BUILD)  ## Benchmark a local cluster (example: BEN
 load: .venv/locust-installed $(BUILD_IF_ASKED)  ## Run a Locust load test (loadtests/README.md explains the variables, such as SCENARIO, USERS and COMPILE)
 	$(COMPILED_IF_ASKED) $(BIN)/python -m loadtests.locust.run $(if $(SCENARIO),--scenario $(SCENARIO)) $(if $(THROUGH),--through $(THROUGH)) $(if $(SHAPE),--shape $(SHAPE)) $(if $(USERS),--users $(USERS)) $(if $(SECONDS),--seconds $(SECONDS)) $(if $(WORKERS),--workers $(WORKERS)) $(LOAD)
 
+load-soak: .venv/locust-installed $(BUILD)  ## Run 100 tenants for 30 minutes, replace a node, and check that no process keeps growing (example: SOAK='--rate 12')
+	$(COMPILED) $(BIN)/python -m loadtests.soak $(SOAK)
+
 compare: .venv/load-installed $(BUILD)  ## Benchmark Holdfast against Redis, Redlock, etcd, ZooKeeper and PostgreSQL (example: COMPARE='--peers holdfast redis')
 	$(COMPILED) $(BIN)/python -m loadtests.compare --json load-reports/compare.json --chart load-reports/compare.svg $(COMPARE)
 
@@ -158,7 +161,7 @@ MINUTES ?= 10
 chaos: .venv/installed $(BUILD)  ## Inject process, network, disk and clock faults under load and check the guarantees (default: MINUTES=10)
 	$(COMPILED) $(BIN)/python -m tests.chaos --minutes $(MINUTES) $(if $(SEED),--seed $(SEED))
 
-mutants: .venv/installed  ## Inject each seeded bug and report which test catches it
+mutants: .venv/installed  ## Inject each seeded bug and report which test catches it, resuming an interrupted run
 	$(BIN)/python -m tests.mutants
 
 extent: .venv/load-installed $(BUILD)  ## Measure how the cluster scales with the number of locks, waiters, sessions and groups
@@ -168,8 +171,8 @@ recipes: .venv/load-installed $(BUILD)  ## Check and benchmark the recipes on re
 	for what in tree leader claims all once; do $(COMPILED) $(BIN)/python -m loadtests.recipes $$what || exit 1; done
 
 SEEDS ?= 10000
-sim: .venv/installed  ## Run the deterministic simulator, resuming after the last seed (default: SEEDS=10000)
-	$(BIN)/python -m tests.simulation many --seeds $(SEEDS)
+sim: .venv/installed  ## Run the deterministic simulator, resuming after the last seed (default: SEEDS=10000 FIRST=0)
+	$(BIN)/python -m tests.simulation many --seeds $(SEEDS) $(if $(FIRST),--first $(FIRST))
 
 fuzz: .venv/fuzz-installed  ## Fuzz all decoders (default: SECONDS=60)
 	$(BIN)/python -m tests.fuzz -max_total_time=$(or $(SECONDS),60)
