@@ -11,10 +11,14 @@ from google.protobuf.duration_pb2 import Duration
 
 from holdfast.protocol import administration, agent, changes, messages
 from holdfast.protocol.frames import Answers, Event, Kind, LockView, MarkKind, Mode, OperationBatch, Options, encode
+from holdfast.protocol.join_tokens import JoinToken
+from holdfast.protocol.keys import SECRET_CHARS
 from holdfast.protocol.lockid import LockID
 from holdfast.v1 import admin_pb2 as apb
 from holdfast.v1 import locks_pb2 as pb
 from holdfast_router.operations.signed_text import SESSION, Cursor, SessionKey
+from holdfast_router.resp.commands import COMMANDS
+from holdfast_shard.formation import new_formation
 from holdfast_shard.machine import LockMachine, MetaMachine, build_entry
 from holdfast_shard.machine.joins import Join
 from holdfast_shard.machine.layout import Arrangement, Committed, Wanted
@@ -34,6 +38,7 @@ from holdfast_shard.raft.segments import GroupSummary, Tombstone, encode_checkpo
 from holdfast_shard.raft.snapshots import SnapshotStore
 from holdfast_shard.raft.voters import VoterList
 from tests.fuzz.targets import META, in_pieces
+from tests.fuzz.targets_of_backups import backup_of, sample_records
 from tests.fuzz.targets_of_fronts import SIGNER
 from tests.router.resp.lock_scripts import SCRIPTS
 from tests.router.resp.lua_programs import Program
@@ -178,6 +183,19 @@ def seeds() -> dict[str, list[bytes]]:
             SIGNER.sign(1, SESSION, SessionKey(bytes(16), 1000)).encode(),
         ],
         "lua_script": [*(row[0].encode() for row in SCRIPTS.values()), Program(0).script()],
+        "resp_command": [
+            *(name + b" key 1 2" for name in COMMANDS),
+            b"SET key me NX PX 30000 GET",
+            b"PEXPIRE key 100 GT",
+            b"ZADD key XX CH 1.5 me",
+            b"ZRANGE key 0 -1 WITHSCORES",
+            b"ZREMRANGEBYSCORE key -inf (5",
+        ],
+        "resp_pattern": [b"lock:*[^a-c]?\\* lock:orders*"],
+        "backup_file": [backup_of([b'C{"cluster": "c"}', b'G{"group": 0, "taken_ms": 1}', b"S"])],
+        "backup_record": [bytes([number]) + record for number, record in enumerate(sample_records())],
+        "formation_file": [msgspec.json.encode(new_formation(["127.0.0.1:7001"], 1, 1, 0)[0])],
+        "join_token": [JoinToken("0123456789abcdef", "0" * 12, "s" * SECRET_CHARS).text.encode()],
         "lock_id": [LockID(1, "orders/7", 42).text(b"key").encode(), encode(LockID(1, "orders/7", 42))],
         "entry": [build_entry(1, 5, [body, b""])],
         "machine": [
@@ -200,4 +218,5 @@ def seeds() -> dict[str, list[bytes]]:
     for vector in vectors():
         for name in ("section", "answers", "events", "stream"):
             good.setdefault(name, []).append(vector)
+    good["any_message"] = [good[name][0] for name in ("frame", "agent_request", "change", "watched", "move_step")]
     return good

@@ -5,6 +5,7 @@ A decoded value is encoded and decoded again and must be unchanged. All targets 
 
 from __future__ import annotations
 
+import importlib
 import struct
 import zlib
 from collections.abc import Callable, Iterator
@@ -12,13 +13,18 @@ from contextlib import suppress
 from dataclasses import replace
 from typing import Any, Final, get_args
 
+import msgspec
+
 from holdfast.protocol import administration, changes, frames, layout, messages
-from holdfast.protocol.errors import BadMessage, InvalidLockID, TooLarge
+from holdfast.protocol.errors import BadMessage, InvalidArgument, InvalidLockID, TooLarge
 from holdfast.protocol.frames import UNREADABLE, QuotaShare, encode
+from holdfast.protocol.join_tokens import parse_join_token
 from holdfast.protocol.limits import MESSAGE_BYTES_MAX
 from holdfast.protocol.lockid import PREFIX, LockID, parse_lock_id
 from holdfast.protocol.signing import signed
 from holdfast.protocol.stream import Splitter, pack
+from holdfast.servers.formation import FormationError, FormationFile, decode_formation
+from holdfast_shard.formation import Formation
 from holdfast_shard.machine import Genesis, LockMachine, MetaMachine, NewerRelease, build_entry
 from holdfast_shard.machine.base import parse_entry
 from holdfast_shard.node.service import read_group_request
@@ -35,8 +41,9 @@ from holdfast_shard.raft.segments import (
 )
 from holdfast_shard.raft.snapshots import SnapshotDamaged, SnapshotStore
 from tests.fuzz.targets_of_agent import agent_request
+from tests.fuzz.targets_of_backups import backup_file, backup_record
 from tests.fuzz.targets_of_fronts import grpc_request, http_request, resp_stream, signed_text
-from tests.fuzz.targets_of_scripts import lua_script
+from tests.fuzz.targets_of_scripts import lua_script, resp_command, resp_pattern
 from tests.shard.machine import invariants
 from tests.shard.machine.driver import Op, frame, section
 from tests.simulation.disk import SimDisk
@@ -60,6 +67,40 @@ def _msgpack(decode: Callable[[bytes], Any]) -> Target:
         assert encode(decode(again)) == again
 
     return target
+
+
+_MESSAGE_MODULES: Final = (
+    *(f"holdfast.protocol.{name}" for name in ("agent", "backup", "changes", "deadlocks", "frames", "messages")),
+    *(f"holdfast.protocol.{name}" for name in ("relay", "tracing", "usage")),
+    *(f"holdfast_shard.machine.{name}" for name in ("joins", "layout", "move_records", "quota_shares", "slot_moves")),
+    *(f"holdfast_shard.node.{name}" for name in ("control_messages", "join_messages")),
+    "holdfast.servers.address_book",
+    "holdfast_router.dispatch.decoders",
+)
+_DECODERS: Final = [
+    decode
+    for module in _MESSAGE_MODULES
+    for decode in vars(importlib.import_module(module)).values()
+    if isinstance(getattr(decode, "__self__", None), msgspec.msgpack.Decoder)
+]
+
+
+def any_message(data: bytes) -> None:
+    """Pass the bytes to every MessagePack decoder in the modules that define messages."""
+    for decode in _DECODERS:
+        with suppress(*UNREADABLE):
+            decode(data)
+
+
+def formation_file(data: bytes) -> None:
+    for kind in (FormationFile, Formation):
+        with suppress(FormationError):
+            decode_formation(data, "formation.json", kind)
+
+
+def join_token(data: bytes) -> None:
+    with suppress(InvalidArgument):
+        parse_join_token(data.decode("latin-1"))
 
 
 def admin_result(data: bytes) -> None:
@@ -299,5 +340,12 @@ TARGETS: Final[dict[str, Target]] = {
     "checkpoint": checkpoint,
     "journal": journal,
     "lua_script": lua_script,
+    "resp_command": resp_command,
+    "resp_pattern": resp_pattern,
+    "backup_file": backup_file,
+    "backup_record": backup_record,
+    "formation_file": formation_file,
+    "join_token": join_token,
+    "any_message": any_message,
 }
 """The targets by name. The first byte of a fuzzer input is an index into this order."""

@@ -1,22 +1,48 @@
-"""Fuzzes the Lua parser and interpreter. Every script must end with a reply or a refusal, within its limits."""
+"""Fuzzes Lua scripts and Redis commands. Each must end with a reply or a refusal, within its limits."""
 
 from __future__ import annotations
 
 from contextlib import suppress
+from typing import Final
 
-from holdfast_router.operations.key_state import STRING, Key, KeyState
+import msgspec
+
+from holdfast_router.operations.key_state import SORTED_SET, STRING, Key, KeyState
 from holdfast_router.resp.commands import Context
 from holdfast_router.resp.lua import RUN_STEPS_MAX
+from holdfast_router.resp.patterns import matches
 from holdfast_router.resp.protocol import encode
-from holdfast_router.resp.replies import Refused
+from holdfast_router.resp.replies import Error, Refused
 from holdfast_router.resp.scripts import ScriptCache
+
+_STATES: Final = (
+    KeyState(),
+    KeyState(STRING, b"me", 1000),
+    KeyState(SORTED_SET, msgspec.msgpack.encode((5000, [(1.0, b"me")])), 1000),
+)
 
 
 def lua_script(data: bytes) -> None:
-    """Parse the bytes as a script, and run it on a free key and on a held one."""
+    """Parse the bytes as a script, and run it on a key of each type."""
     call = ScriptCache().prepare(1, [b"EVAL", data, b"1", b"key", b"me", b"30000"])
-    for state in (KeyState(), KeyState(STRING, b"me", 1000)):
+    for state in _STATES:
         key = Key(state)
         with suppress(Refused):
             encode(call.run(Context(key, 0)), 2)
         assert key.steps <= RUN_STEPS_MAX
+
+
+def resp_command(data: bytes) -> None:
+    """Split the bytes at spaces, and run them as a command on a key of each type."""
+    for state in _STATES:
+        with suppress(Refused, Error):
+            reply = Context(Key(state), 0, wall_clock=lambda: 1e9).call(data.split(b" "))
+            for version in (2, 3):
+                encode(reply, version)
+
+
+def resp_pattern(data: bytes) -> None:
+    """Use the bytes up to the first space as a pattern of ``KEYS``, and the rest as a key."""
+    pattern, _, key = data.partition(b" ")
+    with suppress(Refused):
+        matches(pattern, key)
