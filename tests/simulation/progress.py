@@ -2,16 +2,12 @@
 
 from __future__ import annotations
 
-from hashlib import blake2b
-from pathlib import Path
-
 import msgspec
 
 from tests.simulation.search import Tally
+from tests.support.sources import ROOT, digest_of
 
-ROOT = Path(__file__).parents[2]
 FOLDER = ROOT / "load-reports"
-SOURCES = ("clientsdk", "shard", "router", "tests/simulation")
 
 
 class _Saved(msgspec.Struct):
@@ -24,7 +20,7 @@ class Progress:
 
     def __init__(self, first: int, *, only_changes: bool = False) -> None:
         self._file = FOLDER / f"sim-{first}{'-changes' if only_changes else ''}.json"
-        self._sources = _digest()
+        self._sources = digest_of("tests/simulation")
         self.outdated = False
         """Whether saved progress was discarded because the sources have changed."""
         self.tally = Tally(first, first)
@@ -39,10 +35,3 @@ class Progress:
         new = self._file.with_suffix(".new")
         new.write_bytes(msgspec.json.encode(_Saved(self._sources, self.tally)))
         new.replace(self._file)
-
-
-def _digest() -> str:
-    digest = blake2b(digest_size=16)
-    for file in sorted(file for folder in SOURCES for file in (ROOT / folder).rglob("*.py")):
-        digest.update(f"{file.relative_to(ROOT)}\0".encode() + file.read_bytes())
-    return digest.hexdigest()

@@ -6,10 +6,11 @@ import faulthandler
 import gc
 import multiprocessing
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import ExitStack, closing
+from contextlib import ExitStack, closing, suppress
 from dataclasses import dataclass
-from itertools import cycle
-from multiprocessing.connection import Connection
+from itertools import islice
+from multiprocessing.connection import Connection, wait
+from typing import cast
 
 import msgspec
 import pytest
@@ -263,31 +264,51 @@ def search(seeds: Sequence[int], jobs: int) -> Iterator[Verdict]:
     if jobs == 1:
         yield from map(_run, seeds)
         return
+    waiting, verdicts = iter(seeds), dict[int, Verdict | WorkerCrashed]()
     with ExitStack() as running:
-        workers = [running.enter_context(closing(_Worker(seeds[job::jobs]))) for job in range(min(jobs, len(seeds)))]
-        for seed, worker in zip(seeds, cycle(workers)):
-            yield worker.verdict_on(seed)
+        # Each worker gets its next seed when it is free. Fixed shares would be uneven, because even seeds are shorter.
+        busy = [running.enter_context(closing(_Worker(seed))) for seed in islice(waiting, jobs)]
+        for seed in seeds:
+            while seed not in verdicts:
+                for worker in cast(list[_Worker], wait(busy)):
+                    verdicts[worker.seed] = found = worker.result()
+                    if isinstance(found, WorkerCrashed) or (following := next(waiting, None)) is None:
+                        busy.remove(worker)
+                    else:
+                        worker.begin(following)
+            if isinstance(verdict := verdicts.pop(seed), WorkerCrashed):
+                raise verdict
+            yield verdict
 
 
 class _Worker:
-    """A process that runs its seeds in order. ``multiprocessing.Pool`` would wait forever for one that has crashed."""
+    """A process that runs one seed at a time. ``multiprocessing.Pool`` would wait forever for one that has crashed."""
 
-    def __init__(self, seeds: Sequence[int]) -> None:
+    def __init__(self, seed: int) -> None:
         context = multiprocessing.get_context("spawn")
         self._line, theirs = context.Pipe()
-        self._process = context.Process(target=_work, args=(theirs, _run, seeds), daemon=True)
+        self._process = context.Process(target=_work, args=(theirs, _run), daemon=True)
         with theirs:
             self._process.start()
+        self.begin(seed)
 
-    def verdict_on(self, seed: int) -> Verdict:
-        """Wait for the next verdict, which is the one on ``seed``."""
+    def fileno(self) -> int:
+        return self._line.fileno()
+
+    def begin(self, seed: int) -> None:
+        self.seed = seed
+        with suppress(OSError):  # If the process has died, its result says so.
+            self._line.send(seed)
+
+    def result(self) -> Verdict | WorkerCrashed:
+        """Wait for the verdict on the current seed."""
         try:
             verdict: Verdict = self._line.recv()
         except (EOFError, OSError):
             self._process.join()
             code = self._process.exitcode or 0
             how = f"was killed by signal {-code}" if code < 0 else f"exited with status {code}"
-            raise WorkerCrashed(seed, how) from None
+            return WorkerCrashed(self.seed, how)
         return verdict
 
     def close(self) -> None:
@@ -296,11 +317,12 @@ class _Worker:
         self._line.close()
 
 
-def _work(line: Connection, run_seed: Callable[[int], Verdict], seeds: Sequence[int]) -> None:
+def _work(line: Connection, run_seed: Callable[[int], Verdict]) -> None:
     faulthandler.enable()
     gc.freeze()  # so that garbage collections do not have to scan the imported modules
-    for seed in seeds:
-        line.send(run_seed(seed))
+    with suppress(EOFError):
+        while True:
+            line.send(run_seed(line.recv()))
 
 
 def _run(seed: int) -> Verdict:
