@@ -13,6 +13,8 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import NamedTuple
 
+from tests.support.processes import is_running
+
 from .ways import ROOT, Arguments, Trait, Way
 
 PATIENCE_S = 20
@@ -104,6 +106,16 @@ class Holder(Timeline):
             return found
 
         return await wait_until(find, f"{self.label} to report {event!r}", timeout_s)
+
+    async def stops_work(self, timeout_s: float) -> None:
+        """Wait until the work has stopped. A job that is still cleaning up at its lock's deadline is killed instead."""
+
+        def has_stopped() -> bool:
+            self._note_exit()
+            job = self.first("job")
+            return bool(self.first("stopped") or (job and self.first("lost") and not is_running(int(job.details[0]))))
+
+        await wait_until(has_stopped, f"{self.label} to stop its work", timeout_s)
 
     async def ends_with(self, outcome: str, timeout_s: float = PATIENCE_S) -> None:
         await self.reported("ended", timeout_s)

@@ -268,7 +268,7 @@ async def lose_in_outage(
     began_at = await case.stage.together(what, begin)
     if meanwhile is not None:
         await meanwhile(holder)
-    await holder.reported("stopped", case.ttl_s + PATIENCE_S)
+    await holder.stops_work(case.ttl_s + PATIENCE_S)
     await case.stage.together("the outage ends", end)
     await case.loses(holder, began_at)
 

@@ -105,7 +105,7 @@ class Stage:
                 "HOLDFAST_URL": "holdfast://" + await self.proxy.forward(cluster.url.removeprefix("holdfast://")),
                 "HOLDFAST_HTTP_URL": "http://" + await self.proxy.forward(cluster.http_url.removeprefix("http://")),
                 "HOLDFAST_GRPC": await self.proxy.forward(cluster.grpc_address),
-                "HOLDFAST_RESP": await self.proxy.forward(cluster.resp_address),
+                "HOLDFAST_RESP_URL": "redis://" + await self.proxy.forward(cluster.resp_address),
             }
             self.agent = Agent(self, "agent", can_reload=agent_reloads)
             stack.push_async_callback(self.agent.stop)

@@ -16,6 +16,7 @@ import pytest
 from holdfast.cluster import LocalCluster
 from tests.support.optional import needs
 from tests.support.polling import wait_until
+from tests.support.processes import is_running
 
 from .scenario import PATIENCE_S, Program, await_free, break_lock, state
 
@@ -69,20 +70,13 @@ def job_of(name, command):
     return ["sh", "-c", f". {CLIENT}; holdfast_lock {name} --ttl 120 -- sh -c {shlex.quote(command)}; echo $?"]
 
 
-def is_running(pid):
-    try:
-        return ") Z " not in Path(f"/proc/{pid}/stat").read_text()
-    except OSError:
-        return False
-
-
 @needs("curl")
 @pytest.mark.parametrize("wrapper", ["timeout 600", "setsid -f", "env -i setsid"])
 def test_loss_stops_descendants_in_other_process_groups(cluster, wrapper):
     name = f"descendant-{len(wrapper)}"
     command = f"""{wrapper} sh -c 'echo $$; exec sleep 600'; sleep 600"""
     with Program(job_of(name, command), cluster) as program:
-        pid = program.said()
+        pid = int(program.said())
         break_lock(cluster, name)
         await_free(cluster, name)
         assert not is_running(pid)
@@ -154,7 +148,7 @@ echo $?
 def test_job_is_killed_with_its_supervisor(cluster, wrapper):
     command = f"{wrapper} sh -c 'echo $$; exec sleep 600'; echo finished"
     with Program(job_of(f"killed-{len(wrapper)}", command), cluster) as program:
-        pid = program.said()
+        pid = int(program.said())
         os.killpg(program.process.pid, signal.SIGKILL)
         wait_until(lambda: not is_running(pid), "the job to end", PATIENCE_S)
 

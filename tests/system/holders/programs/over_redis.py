@@ -36,8 +36,8 @@ def errors():
 class RedisLock(Lease):
     def __init__(self, options):
         super().__init__(options)
-        address, key = os.environ["HOLDFAST_RESP"], os.environ["HOLDFAST_API_KEY"]
-        self._client = redis.from_url(f"redis://:{key}@{address}", socket_timeout=CALL_S, retry=Retry(NoBackoff(), 0))
+        url, key = os.environ["HOLDFAST_RESP_URL"], os.environ["HOLDFAST_API_KEY"]
+        self._client = redis.from_url(url, password=key, socket_timeout=CALL_S, retry=Retry(NoBackoff(), 0))
         self._lock = self._client.lock(options.name, timeout=options.ttl, thread_local=False)
 
     def acquire(self):
