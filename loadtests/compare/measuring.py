@@ -130,9 +130,10 @@ class Bench:
             fault_at = time.monotonic()
             self._peer.fail_leader(number, fault)
             time.sleep(AFTER_FAULT_S[fault])
-            every = loaders.collect(fault_at - BEFORE_FAULT_S, time.monotonic())
+            until = time.monotonic()
+            every = loaders.collect(fault_at - BEFORE_FAULT_S, until)
         self._peer.restore()
-        return gap_of([granted for timings in every for granted in timings.granted], fault_at)
+        return gap_of([granted for timings in every for granted in timings.granted], fault_at, until)
 
     def _alone(self, part: Part) -> Timings:
         with Loaders([Loader.of(part)]) as loaders:
@@ -168,17 +169,19 @@ def shares(part: Part, kind: Kind, cell: Cell) -> list[Part]:
     return found
 
 
-def gap_of(granted: Sequence[Sequence[float]], fault_at: float) -> Gap:
-    """Return the gap after a fault, given each worker's sorted grant times. Raises :class:`LoadFailed`."""
-    nobody_s = _longest(heapq.merge(*granted), fault_at)
-    if not nobody_s:
+def gap_of(granted: Sequence[Sequence[float]], fault_at: float, until: float) -> Gap:
+    """Return the gap after a fault, given each worker's sorted grant times. Raises :class:`LoadFailed`.
+
+    If a worker is still waiting when the measurement ends at ``until``, its wait so far counts.
+    """
+    if not any(time > fault_at for times in granted for time in times):
         raise LoadFailed("no lock was granted after the leader failed")
-    return Gap(nobody_s, max(_longest(times, fault_at) for times in granted))
 
+    def longest(times: Iterable[float]) -> float:
+        bounded = itertools.chain([fault_at - BEFORE_FAULT_S], times, [until])
+        return max(later - earlier for earlier, later in itertools.pairwise(bounded) if later > fault_at)
 
-def _longest(times: Iterable[float], since: float) -> float:
-    """Return the longest interval between consecutive times that ends after ``since``, or 0 if there is none."""
-    return max((later - earlier for earlier, later in itertools.pairwise(times) if later > since), default=0.0)
+    return Gap(longest(heapq.merge(*granted)), max(map(longest, granted)))
 
 
 class _CpuReading(msgspec.Struct, frozen=True):

@@ -100,13 +100,18 @@ def test_comparison_without_holdfast_has_no_ratios(found: Comparison) -> None:
 
 def test_failover_gap_counts_only_intervals_that_end_after_the_fault() -> None:
     # The first worker's longest interval is before the kill. The second worker's interval spans the kill.
-    gap = gap_of([[0.0, 3.0, 3.5, 4.25, 5.0], [2.5, 5.5]], fault_at=4.0)
+    gap = gap_of([[0.0, 3.0, 3.5, 4.25, 5.0], [2.5, 5.5]], fault_at=4.0, until=5.5)
     assert gap == Gap(0.75, 3.0)
+
+
+@pytest.mark.parametrize("waiting", [[3.5], [6.5, 7.0]], ids=["never granted again", "first granted after the fault"])
+def test_failover_gap_counts_a_wait_that_crosses_an_end_of_the_measurement(waiting: list[float]) -> None:
+    assert gap_of([[3.0, 4.0, 5.0, 6.0, 7.0], waiting], fault_at=4.0, until=7.0) == Gap(1.0, 3.5)
 
 
 def test_failover_without_a_later_grant_is_an_error() -> None:
     with pytest.raises(LoadFailed):
-        gap_of([[0.0, 1.0], [0.5, 1.5]], fault_at=2.0)
+        gap_of([[0.0, 1.0], [0.5, 1.5]], fault_at=2.0, until=3.0)
 
 
 @pytest.mark.parametrize(
