@@ -185,12 +185,15 @@ class GroupMarks:
                 found = decode_locks(decode_piece(self._backup.chunk_at(offset))[2])
             rows = []
             for row in found:
-                keys = [revoked(key, self.clock) for key in live_keys(row, slot, source.survey.clock)]
+                keys = self._revoked_keys(row, slot, source) if row.holders else []
                 if keys or row.marks:
                     rows.append(_kept_row(row.tenant, row.name, row.marks, keys))
             if later_ms or before:
                 _shift(rows, later_ms, before)
             yield rows
+
+    def _revoked_keys(self, row: LockRow, slot: int, source: _Source) -> list[HoldRow]:
+        return [revoked(key, self.clock) for key in live_keys(row, slot, source.survey.clock)]
 
     def _exported(self, moved: list[MovedMark | MovedKey], slot: int, before: Counter[int]) -> list[LockRow]:
         rows = []

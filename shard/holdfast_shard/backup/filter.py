@@ -44,8 +44,13 @@ class RestoredGroup:
         for _, rows in self._marks:
             for row in rows:
                 self.held[row.tenant] += len(row.marks) + len(row.holders)
-                self._unnumbered[row.tenant] += len(row.holders) or sum(map(is_unlisted, row.marks))
-                self.without_ttl += [(row.tenant, row.name) for key in row.holders if deadline_of(key) == NEVER]
+                for key in row.holders:
+                    self._unnumbered[row.tenant] += 1
+                    if deadline_of(key) == NEVER:
+                        self.without_ttl.append((row.tenant, row.name))
+                for mark in row.marks:
+                    if is_unlisted(mark) and not row.holders:
+                        self._unnumbered[row.tenant] += 1
 
     def chunks(self, head: Head, shares: Mapping[int, QuotaShare]) -> Iterator[bytes]:
         """Yield the chunks of the group's first snapshot, which has the header ``head``.
