@@ -44,7 +44,6 @@ from .snapshot_format import (
     REQUEST_IDS,
     SESSIONS,
     UNFREED,
-    MarkRow,
     Row,
     UnfreedRow,
 )
@@ -76,8 +75,9 @@ class _Chunks:
             self.cut()
             self._piece = (kind, number)
         if row is not None:
-            self._rows.append(msgspec.Raw(encode(row)))
-            self._size += len(self._rows[-1])
+            encoded = encode(row)
+            self._rows.append(msgspec.Raw(encoded))
+            self._size += len(encoded)
         self._count += count
         if self._size >= CHUNK_BYTES or self._count >= CHUNK_ROWS:
             # Close the chunk even if it is empty, because the node serves requests only between chunks.
@@ -155,9 +155,10 @@ class Export:
 
     def lock(self, tenant: int, slot: int, name: str) -> None:
         names = self._slot(slot).get(tenant)
-        lock = None if names is None else names.pop(name, None)
-        if lock is None:
-            return
+        if names is not None and name in names:
+            self._write_lock(slot, names.pop(name))
+
+    def _write_lock(self, slot: int, lock: Lock) -> None:
         self._chunks.add(LOCKS, slot, _lock_row(lock, self._level), 1 + lock.crowd)
         if self._unfreed:
             items: list[Hold | Waiter] = [*lock.holders, *(lock.queue or {}).values()]
@@ -193,7 +194,7 @@ class Export:
             if self._lock_table.snapshot_observer is self:
                 self._lock_table.snapshot_observer = None
 
-    # These generators yield after every row, so that entries can be applied in between.
+    # These generators yield at least whenever a chunk is ready, so that entries can be applied in between.
 
     def _write_unfreed(self) -> Iterator[None]:
         """Write the ended items that are still to be freed. They must come first, because once any other row has been
@@ -222,10 +223,12 @@ class Export:
 
     def _write_locks(self) -> Iterator[None]:
         for slot in range(len(self._slots)):
-            for tenant, names in self._slot(slot).items():
+            for names in self._slot(slot).values():
                 for name in list(names):
-                    self.lock(tenant, slot, name)
-                    yield
+                    if name in names:
+                        self._write_lock(slot, names.pop(name))
+                    if self._chunks.ready:
+                        yield
             self._slots[slot] = {}
 
 
@@ -311,20 +314,22 @@ def _session_row(lease: Session, level: int) -> _Fields:
 def _lock_row(lock: Lock, level: int) -> _Fields:
     """Return the fields of a :class:`LockRow`. Tuples are used because holds and waiters dominate a snapshot and have
     fewer fields at level 1."""
-    queue = lock.queue.values() if lock.queue is not None else ()
     row = (
         lock.tenant.number,
         lock.name,
         lock.capacity,
         lock.closed_until,
-        [_hold_row(hold, level) for hold in lock.holders],
-        [_waiter_row(waiter, level) for waiter in queue],
+        () if lock.held is None else [_hold_row(hold, level) for hold in lock.holders],
+        () if lock.queue is None else [_waiter_row(waiter, level) for waiter in lock.queue.values()],
     )
-    is_closed = lock.is_closed and level >= HARDENED
-    if lock.marks is None and not is_closed:
-        return row
-    marks = [MarkRow(kind, mark.value, mark.until, mark.order) for kind, mark in sorted((lock.marks or {}).items())]
-    return (*row, marks, True) if is_closed else (*row, marks)
+    marks = []
+    if lock.marks is not None:
+        for mark in lock.marks.values():
+            marks.append((mark.kind, mark.value, mark.until, mark.order))
+        marks.sort()
+    if lock.is_closed and level >= HARDENED:
+        return (*row, marks, True)
+    return (*row, marks) if marks else row
 
 
 def _lease_row(lease: Lease) -> _Fields:
