@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
-from collections import OrderedDict, deque
+from collections import OrderedDict, defaultdict, deque
 from collections.abc import Callable, Generator, Iterable, Iterator
+from itertools import chain
 from operator import attrgetter
+from typing import Final
 
 import msgspec
 
@@ -59,6 +61,9 @@ from .snapshot_format import (
     check_version,
 )
 
+ORDERS_PER_RUN: Final = 1024
+"""The number of consecutive arrival numbers that are sorted in one step."""
+
 _decode_piece = decoder(tuple[int, int, msgspec.Raw])
 _decode_fields = decoder(list[msgspec.Raw])
 _decode_globals = decoder(GlobalsRow)
@@ -89,7 +94,9 @@ class _Import:
 
     def __init__(self) -> None:
         self._lock_table = LockTable()
-        self._locks: deque[tuple[int, LockRow]] = deque()
+        self._locks: deque[tuple[int, msgspec.Raw]] = deque()
+        """The slot and the undecoded rows of each chunk of locks. Decoded rows would take ten times the memory. Freeing
+        them would also hide the table's growth from the garbage collector, which would then scan all of it at once."""
         self._clients: list[ClientRow] = []
         self._sessions: list[SessionRow] = []
         self._history: dict[int, list[EndedHold]] = {}
@@ -103,8 +110,9 @@ class _Import:
         self._callers: dict[str, str] = {}
         """One string object for each caller, which all its rows share."""
         self._delegated: list[DelegatedHold] = []
-        self._ordered: list[Hold | Waiter | Mark] = []
-        """The tree locks and free offers, which must be added to their indexes in arrival order."""
+        self._ordered: defaultdict[int, list[Hold | Waiter | Mark]] = defaultdict(list)
+        """The tree locks and free offers, which must be added to their indexes in arrival order. They are divided into
+        runs, because sorting all of them at once would pause the node."""
 
     def run(self, chunks: Iterable[bytes]) -> Generator[None, None, tuple[LockTable, Head]]:
         found: GlobalsRow | None = None
@@ -119,7 +127,7 @@ class _Import:
             elif kind == SESSIONS:
                 self._sessions += _decode_sessions(rows)
             elif kind == LOCKS:
-                self._locks += [(number, row) for row in _decode_locks(rows)]
+                self._locks.append((number, rows))
             elif kind == UNFREED:
                 self._unfreed.update(_decode_unfreed(rows))
             elif kind == HISTORY:
@@ -142,9 +150,7 @@ class _Import:
         for session in self._sessions:
             self._session(session)
             yield
-        while self._locks:  # Each row is freed at once, because freeing them together would take long.
-            self._lock(*self._locks.popleft())
-            yield
+        yield from self._fill_slots()
         for row in unfreed:
             self._lock_table.over(self._find_unfreed(row))
             yield
@@ -165,10 +171,18 @@ class _Import:
         row.caller = self._shared(row.caller)
         return msgspec.structs.astuple(row)
 
+    def _fill_slots(self) -> Iterator[None]:
+        while self._locks:
+            slot, rows = self._locks.popleft()
+            for row in _decode_locks(rows):
+                self._lock(slot, row)
+                yield
+
     def _fill_indexes(self) -> Iterator[None]:
         for hold in sorted(self._delegated, key=token_of):
             hold.lock.tenant.delegated[hold] = None
-        for item in sorted(self._ordered, key=attrgetter("order")):
+        runs = (sorted(self._ordered.pop(run), key=attrgetter("order")) for run in sorted(self._ordered))
+        for item in chain.from_iterable(runs):
             if isinstance(item, Mark):
                 self._lock_table.enlist(item, item.order)
             else:
@@ -245,7 +259,7 @@ class _Import:
             mark.order = saved.order
             lock_table.add_mark(mark)
             if mark.order:
-                self._ordered.append(mark)
+                self._ordered[mark.order // ORDERS_PER_RUN].append(mark)
         if row.capacity:
             lock.as_semaphore().capacity = row.capacity
         if row.closed_until:
@@ -276,7 +290,7 @@ class _Import:
         hold.lock_delay, hold.why, hold.request = row.lock_delay, row.why, row.request
         hold.kept, hold.caller, hold.order = row.kept, self._shared(row.caller), row.order
         if hold.order:
-            self._ordered.append(hold)
+            self._ordered[hold.order // ORDERS_PER_RUN].append(hold)
         if hold.mode != CACHE:
             hold.counted = row.counted
             lock.tenant.account.holding += 1
@@ -304,7 +318,7 @@ class _Import:
         waiter.steals, waiter.patient, waiter.request = row.steals, row.patient, row.request
         waiter.sdk_held, waiter.caller, waiter.order = row.sdk_held, self._shared(row.caller), row.order
         if waiter.order and lock.slot != POOLS:
-            self._ordered.append(waiter)
+            self._ordered[waiter.order // ORDERS_PER_RUN].append(waiter)
         if not self._lock_table.is_void(waiter):
             # Skip ended waiters, so that they do not replace a newer copy of the request that is ahead in the queue.
             lock.note_request(waiter)

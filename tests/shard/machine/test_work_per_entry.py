@@ -8,7 +8,7 @@ import pytest
 
 from holdfast.protocol import limits
 from holdfast.protocol.frames import GONE, SDK_HELD, EventKind, Kind, MarkKind, Mode, Options, QuotaShare, Status
-from holdfast_shard.machine import LockMachine, snapshot_writer
+from holdfast_shard.machine import LockMachine, snapshot_reader, snapshot_writer
 from tests.shard.machine import invariants
 from tests.shard.machine.driver import GENESIS, Client, Cluster, Op, frame, section
 from tests.shard.machine.measures import bytes_of, work_max
@@ -189,6 +189,29 @@ def test_snapshot_copies_single_rows_and_splits_chunks_by_size(cluster, one, mon
     restored = LockMachine(GENESIS)
     restored.restore(chunks)
     assert restored.rows_digest() == rows
+
+
+def test_snapshot_is_loaded_with_few_rows_decoded_or_sorted_in_a_step(cluster, one, monkeypatch) -> None:
+    monkeypatch.setattr(snapshot_writer, "CHUNK_ROWS", 50)
+    monkeypatch.setattr(snapshot_reader, "ORDERS_PER_RUN", 50)
+    many(one, Kind.MARK, "q/#", lease=MarkKind.OFFER)
+    rows, chunks, handled = cluster.machine.rows_digest(), list(cluster.machine.export()), []
+
+    def counted(function):
+        def call(*arguments, **options):
+            handled.extend(result := function(*arguments, **options))
+            return result
+
+        return call
+
+    monkeypatch.setattr(snapshot_reader, "_decode_locks", counted(snapshot_reader._decode_locks))
+    monkeypatch.setattr(snapshot_reader, "sorted", counted(sorted), raising=False)
+    for _ in cluster.machine.load(chunks):
+        assert len(handled) <= 100
+        handled.clear()
+    assert cluster.machine.rows_digest() == rows
+    claimed = [one.op(Kind.CLAIM, "q/", options=Options()).detail for _ in range(MANY)]
+    assert claimed == [f"q/{at}" for at in range(MANY)]
 
 
 @pytest.mark.parametrize(
