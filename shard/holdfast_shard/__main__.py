@@ -26,7 +26,7 @@ from holdfast.servers.connections import Acceptor
 from holdfast.servers.expiry import warn_of_expiry
 from holdfast.servers.formation import FormationError
 from holdfast.servers.logs import configure_logs, log_end, log_start
-from holdfast.servers.process import prepare, settle_collector
+from holdfast.servers.process import freezing_new_objects, prepare, settle_collector
 from holdfast.servers.settings import (
     Parser,
     SettingError,
@@ -197,15 +197,16 @@ async def _serve(options: argparse.Namespace, telemetry: contextlib.AsyncExitSta
     listen = options.listen or (options.advertise if hints else None)
     disk = await _joined_directory(options, hints, listen, tls) if hints else open_directory(options.data)
     surroundings = NodeEnvironment(disk, replay_as_python=options.replay_as_python)
-    node = Node(
-        surroundings,
-        listen,
-        options.advertise,
-        tls=tls,
-        keep_leaders=options.keep_leaders,
-        hints=hints,
-        zone=options.zone,
-    )
+    with freezing_new_objects():  # The node loads its snapshots here.
+        node = Node(
+            surroundings,
+            listen,
+            options.advertise,
+            tls=tls,
+            keep_leaders=options.keep_leaders,
+            hints=hints,
+            zone=options.zone,
+        )
     where = node.listening
     try:
         await node.run()

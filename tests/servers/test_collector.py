@@ -8,7 +8,7 @@ import sys
 PROGRAM = """
 import asyncio
 import gc
-from holdfast.servers.process import GROWTH_BLOCKS, THRESHOLDS, settle_collector
+from holdfast.servers.process import GROWTH_BLOCKS, THRESHOLDS, freezing_new_objects, settle_collector
 
 
 def held(count):
@@ -32,6 +32,13 @@ async def collected():
 
 
 async def main():
+    Cycle()
+    with freezing_new_objects():
+        assert Cycle.alive == 0, "earlier garbage is collected first"
+        runs = gc.get_stats()
+        loaded = held(GROWTH_BLOCKS)
+    assert gc.get_stats() == runs and gc.isenabled(), "the state is not scanned"
+    assert not any(each is loaded for each in gc.get_objects()), "the state is frozen"
     settle_collector()
     assert gc.get_threshold() == THRESHOLDS
     before = gc.get_freeze_count()

@@ -8,6 +8,8 @@ import logging
 import resource
 import signal
 import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
 from typing import Any, Final
 
 from holdfast.protocol.limits import CONNECTIONS_MAX
@@ -58,6 +60,30 @@ class _Growth:
         gc.freeze()
         self._blocks = sys.getallocatedblocks()
         self._due = False
+
+
+@contextmanager
+def collector_paused() -> Iterator[None]:
+    """Pause the garbage collector, which would otherwise scan a large state again and again while it is built."""
+    was_enabled = gc.isenabled()
+    gc.disable()
+    try:
+        yield
+    finally:
+        if was_enabled:
+            gc.enable()
+
+
+@contextmanager
+def freezing_new_objects() -> Iterator[None]:
+    """Freeze the objects that the block creates, without scanning them. The block must leave little cyclic garbage.
+
+    Otherwise :func:`settle_collector` would scan them, and pause a server that its peers already rely on.
+    """
+    gc.collect()
+    with collector_paused():
+        yield
+        gc.freeze()
 
 
 def settle_collector() -> None:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import fcntl
+import gc
 import os
 import time
 from collections import defaultdict
@@ -18,6 +19,7 @@ from typing import NamedTuple, Self
 from msgspec.structs import replace
 
 from holdfast.servers.formation import FormationError
+from holdfast.servers.process import collector_paused
 
 from ..formation import Formation, load_directory, unpack_slots
 from ..machine import META_GROUP, Genesis, LockMachine, Machine, MetaMachine, NewerRelease
@@ -218,10 +220,13 @@ class Survivors:
         for group, log, snapshot in directory.replicas(lambda _: None):
             if group in groups:
                 self._report(f"group {group}: applying the log in {directory.path} up to entry {log.last_index}")
-                with directory.reading():
-                    machine = self._replayed(directory.formation, group, log, snapshot)
-                writer.add(self._part(group, directory), machine.export())
-                del machine  # Only one group is in memory at a time.
+                with collector_paused():
+                    with directory.reading():
+                        machine = self._replayed(directory.formation, group, log, snapshot)
+                    writer.add(self._part(group, directory), machine.export())
+                    # Only one group is in memory at a time. Its rows have cycles, and are in the youngest generation.
+                    del machine
+                    gc.collect(0)
 
     def _part(self, group: int, directory: _Directory) -> Part:
         """Describe a group that comes from a directory.
