@@ -13,11 +13,17 @@ _DIRECTORIES = Selection(("tests/shard/backup/test_directories.py",))
 _DOWNLOAD = Selection(("tests/shard/backup/test_download.py",))
 _MOVES = Selection(("tests/shard/backup/test_moves.py",))
 _SERVERS = Selection(("tests/system/integration/test_taking_backups.py",), children=True)
+_NODE = Selection(("tests/shard/node/test_backups.py",))
 _new_snapshot = SnapshotServer._new_snapshot
 
 
 def _any_snapshot(self, opened):
     return self._engine.host.replicas[opened.group].compaction.snapshot or _new_snapshot(self, opened)
+
+
+def _trusts_any_leader(self, opened):
+    opened.is_applied = True
+    return _new_snapshot(self, opened)
 
 
 def _only_its_own_snapshot(self, group):
@@ -30,6 +36,10 @@ MUTANTS = (
     Mutant(
         "backup: a leader serves an earlier snapshot", Promise.FRESH_READS,
         patch(SnapshotServer, "_new_snapshot", _any_snapshot), (_SERVERS,),
+    ),
+    Mutant(
+        "backup: a leader that has committed nothing may be replaced", Promise.FRESH_READS,
+        patch(SnapshotServer, "_new_snapshot", _trusts_any_leader), (_NODE,),
     ),
     Mutant(
         "backup: the longest log wins whatever its term", Promise.KEPT,

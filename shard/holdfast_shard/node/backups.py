@@ -44,6 +44,8 @@ class _Opened:
     """The index of the first entry that the leader of ``term`` appended after the request had arrived. Once that entry
     is applied, the state contains everything that any leader had confirmed before the request."""
     expiry: asyncio.TimerHandle
+    is_applied: bool = False
+    """Whether the node has applied that entry as the leader. From then on, it does not need to lead the group."""
     snapshot: Snapshot | None = None
 
 
@@ -113,11 +115,12 @@ class SnapshotServer:
     def _new_snapshot(self, opened: _Opened) -> Snapshot | None:
         """Return a snapshot that is recent enough, or return None and start one as soon as that is possible."""
         replica = self._engine.host.replicas.get(opened.group)
-        if replica is None or replica.term != opened.term or not replica.ready:
+        if replica is None or not (opened.is_applied or (replica.term == opened.term and replica.ready)):
             raise Unavailable(f"node {self._node} no longer leads group {opened.group}")
+        opened.is_applied = replica.log.applied_index >= opened.index
         if replica.compaction.prepare(opened.index):
             return replica.compaction.snapshot
-        if replica.last_index < opened.index:
+        if replica.ready and replica.last_index < opened.index:
             self._engine.services[opened.group].write(GroupRequest(None, 0, _NO_BATCHES))
         self._engine.wake()
         return None

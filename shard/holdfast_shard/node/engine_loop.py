@@ -35,8 +35,9 @@ SNAPSHOT_PAUSE_S: Final = 0.010
 All replicas of a group start their snapshots at the same log entry and must keep serving meanwhile. A million rows take
 about twenty seconds, during which the log keeps growing.
 """
-LOAD_PAUSE_S: Final = 0.006
-"""The pause between two steps of loading a snapshot. It is shorter, because the leader keeps its log meanwhile."""
+AWAITED_PAUSE_S: Final = 0.006
+"""The pause between two steps of loading a snapshot, or of writing one for a follower or a backup, which limits that to
+a quarter of a core. It is shorter, because only one replica of the group does this work, and another process waits."""
 TURNS_MAX: Final = 8
 """The maximum number of consecutive engine and journal rounds before the loop returns to the sockets."""
 TURN_S: Final = 0.01
@@ -450,7 +451,8 @@ class EngineLoop:
             self._fail(error)
             return
         if not done:
-            self._loop.call_later(LOAD_PAUSE_S if isinstance(job, LoadJob) else SNAPSHOT_PAUSE_S, self._run_job, job)
+            is_awaited = isinstance(job, LoadJob) or job.is_awaited
+            self._loop.call_later(AWAITED_PAUSE_S if is_awaited else SNAPSHOT_PAUSE_S, self._run_job, job)
         elif isinstance(job, LoadJob):
             self._loads.popleft()
             self.wake()

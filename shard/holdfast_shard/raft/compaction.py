@@ -58,6 +58,8 @@ class SnapshotJob:
         self._chunks = chunks
         self._stopwatch = stopwatch
         self.done = False
+        self.is_awaited = False
+        """Whether a follower or a backup waits for this snapshot, or for one that cannot begin before its end."""
 
     @property
     def group(self) -> int:
@@ -163,6 +165,8 @@ class Compaction:
             return True
         if not self.is_writing and self._replica.log.applied_index >= index:
             self._replica.host.begin_snapshot(self.group)
+        if self._job is not None:
+            self._job.is_awaited = True
         return False
 
     def begin(self) -> SnapshotJob | None:
