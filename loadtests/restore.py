@@ -24,7 +24,6 @@ from pathlib import Path
 from typing import Any
 
 import uvloop
-from rich.console import Console
 
 import holdfast
 import holdfast.admin
@@ -42,7 +41,7 @@ from loadtests.harness.mixed_load import (
     parse_with_load_options,
     released_worker,
 )
-from loadtests.harness.tables import numbers, table_of
+from loadtests.harness.tables import numbers, show, table_of
 from loadtests.scale.usage import memory_mib
 
 SHAPE = Shape(nodes=3, groups=2, replicas=3)
@@ -201,10 +200,12 @@ class Drill:
         self._key = ""
         self._highest_token = 0
         self.problems: list[str] = []
-        self.commands = table_of("Commands", ["command"])
+        self.commands = table_of("Backup and restore", ["command"])
         numbers(self.commands, ["marks", "file, MiB", "seconds", "CPU, s", "peak, MiB", "smallest node, MiB"])
-        self.cycles = table_of("Cycles", ["phase"])
+        self.cycles = table_of("Lock cycles around a backup and a restore", ["phase"])
         numbers(self.cycles, ["cycles", "p50, ms", "p99, ms", "slowest, ms"])
+        self.starts = table_of("Seconds after the start of a restored cluster", ["restored from"])
+        numbers(self.starts, ["all groups have leaders", "the last old holder has stopped", "names are open"])
 
     async def run(self) -> None:
         self._key = await fill(self._cluster, self._options.marks)
@@ -226,11 +227,12 @@ class Drill:
                 backup = await asyncio.to_thread(run_command, cluster, "backup", self._file, "--data", survivor)
             shutil.rmtree(survivor)
             restore = await asyncio.to_thread(self._restore)
-            self._judge_commands("backup" if online else "backup --data", backup, restore, node_mib)
+            name = "backup" if online else "backup --data"
+            self._judge_commands(name, backup, restore, node_mib)
             started = time.monotonic()
             await asyncio.to_thread(self._start)
             async with asyncio.timeout(WAIT_S + self._options.ttl):
-                await self._judge_holders(holders, started, restore.output["token_floor"])
+                await self._judge_holders(name, holders, started, restore.output["token_floor"])
             self.problems += await missing_from(worker, self._options.marks)
 
     async def _under_load(self, clients: Clients, phase: str, *, back_up: bool) -> Command | None:
@@ -310,17 +312,14 @@ class Drill:
         if seconds >= SECONDS_MAX:
             self.problems.append(f"{name} and restore took {seconds:.0f} s")
 
-    async def _judge_holders(self, holders: list[Holder], started: float, floor: int) -> None:
+    async def _judge_holders(self, name: str, holders: list[Holder], started: float, floor: int) -> None:
         """Acquire the names of the old holders as early as possible, and compare the times and the tokens."""
         ready = time.monotonic()
         async with holdfast.connect(self._cluster.url, self._cluster.api_key) as client:
             grants = await asyncio.gather(*(first_grant(client, holder.name) for holder in holders))
         results = await asyncio.gather(*(holder.result for holder in holders))
         opened, stopped = min(at for at, _ in grants), max(at for at, _ in results)
-        print(
-            f"after the start of the restored cluster: leaders at {ready - started:.1f} s, the last old holder stopped "
-            f"at {stopped - started:.1f} s, names opened at {opened - started:.1f} s"
-        )
+        self.starts.add_row(name, *(f"{at - started:.1f}" for at in (ready, stopped, opened)))
         if opened <= stopped:
             self.problems.append("a name was granted before all old holders had stopped")
         if opened < started + self._options.ttl:
@@ -348,7 +347,8 @@ def main(arguments: list[str] | None = None) -> int:
     ):
         drill = Drill(cluster, agent_url, options, Path(safe))
         uvloop.run(drill.run())
-    Console(width=160).print(drill.commands, drill.cycles, f"{len(drill.problems)} problems")
+    show(drill.commands, drill.starts, drill.cycles)
+    print(f"{len(drill.problems)} problems")
     for problem in drill.problems[:10]:
         print(problem, file=sys.stderr)
     return 1 if drill.problems else 0
