@@ -34,7 +34,8 @@ COMPILED = {
     "router/holdfast_router": """
         admission/limiter admission/priority
         dispatch/group dispatch/groups dispatch/pacing dispatch/queues dispatch/records
-        sdk/connection sdk/requests
+        resp/arguments resp/commands resp/lua resp/lua_library resp/lua_parser resp/lua_values resp/names resp/protocol
+        resp/scripts sdk/connection sdk/requests
     """,
 }
 """The modules to compile, by package. They were chosen by profiling (docs/reference/benchmarks.md)."""

@@ -70,12 +70,12 @@ class Run:
         """Run the script and return its reply, which may be an error. Raise ``Refused`` to discard its writes."""
         try:
             return ReplyBuilder(self._spend).convert(_first(self._block(statements)))
-        except LuaError as error:
-            text = b"ERR user_script:%d: %s" % (self._line, str(error).encode("latin-1"))
+        except LuaError as lua_error:
+            text = b"ERR user_script:%d: %s" % (self._line, str(lua_error).encode("latin-1"))
         except Error as error:
             text = error.text
-        except Rejected as error:
-            raise error.with_traceback(None) from None  # Its frames would keep the script's values alive.
+        except Rejected as refusal:
+            raise refusal.with_traceback(None) from None  # Its frames would keep the script's values alive.
         finally:
             self._free()
         return Error(b"%s script: %s, on @user_script:%d." % (text, sha, self._line))

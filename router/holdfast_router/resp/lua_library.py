@@ -9,8 +9,6 @@ from functools import partial
 from itertools import chain
 from typing import Final
 
-from msgspec import Struct
-
 from .lua_parser import SCRIPT_NESTING_MAX
 from .lua_values import (
     FieldKey,
@@ -32,15 +30,23 @@ _DIGITS: Final = b"0123456789abcdefghijklmnopqrstuvwxyz"
 _INTEGER: Final = re.compile(rb"([-+]?)(0x(?=[0-9a-f]))?([0-9a-z]+)")
 
 
-class Call(Struct):
+class Call:
     """The arguments of a call to the library, and the parts of the run that the library can use."""
 
-    name: bytes
-    values: list[Value]
-    spend: Callable[[int], None]
-    """Counts steps. A function calls it before any work that grows with its input."""
-    store: Callable[[Table, Value, Value], None]
-    command: Callable[[list[bytes]], Reply]
+    def __init__(
+        self,
+        name: bytes,
+        values: list[Value],
+        spend: Callable[[int], None],
+        store: Callable[[Table, Value, Value], None],
+        command: Callable[[list[bytes]], Reply],
+    ) -> None:
+        self.name = name
+        self.values = values
+        self.spend = spend
+        """Counts steps. A function calls it before any work that grows with its input."""
+        self.store = store
+        self.command = command
 
     def bad_argument(self, index: int, problem: str) -> LuaError:
         return LuaError(f"bad argument #{index + 1} to '{c_string(self.name).decode('latin-1')}' ({problem})")
@@ -160,7 +166,7 @@ def _reply_table(field: bytes, call: Call) -> list[Value]:
 def _from_reply(reply: Reply, spend: Callable[[int], None]) -> Value:
     if isinstance(reply, list):
         spend(len(reply))
-        return Table(_from_reply(item, spend) for item in reply)
+        return Table([_from_reply(item, spend) for item in reply])
     if isinstance(reply, Status):
         return Table(fields={b"ok": reply.text})
     if isinstance(reply, Double):
@@ -170,11 +176,12 @@ def _from_reply(reply: Reply, spend: Callable[[int], None]) -> Value:
     return reply if isinstance(reply, bytes) else False
 
 
-class ReplyBuilder(Struct):
+class ReplyBuilder:
     """Converts a script's result. Its limits also stop a table that contains itself, or another one many times."""
 
-    spend: Callable[[int], None]
-    size: int = 0
+    def __init__(self, spend: Callable[[int], None]) -> None:
+        self.spend = spend
+        self.size = 0
 
     def convert(self, value: Value, depth: int = 1) -> Reply:
         if isinstance(value, float):

@@ -10,8 +10,6 @@ import re
 from collections.abc import Callable, Iterator
 from typing import Any, Final, NamedTuple, TypeVar
 
-from msgspec import Struct
-
 from .arguments import strtod
 from .lua_values import c_string, check_string, unsupported
 from .replies import Error, Refused
@@ -53,7 +51,7 @@ class Token(NamedTuple):
     value: float | bytes | None = None
 
 
-class Node(Struct, frozen=True):
+class Node:
     """A statement, or one operation of an expression. Its ``kind`` determines its ``operand``.
 
     Statements:
@@ -69,11 +67,14 @@ class Node(Struct, frozen=True):
         ``index`` and binary operators: The expression on the right. Unary operators and ``parentheses`` have none.
     """
 
-    kind: str
-    line: int
-    operand: Any = None
-    origin: tuple[str, bytes] | None = None
-    """The variable or field that the operation reads, for error messages."""
+    __slots__ = ("kind", "line", "operand", "origin")
+
+    def __init__(self, kind: str, line: int, operand: Any = None, origin: tuple[str, bytes] | None = None) -> None:
+        self.kind = kind
+        self.line = line
+        self.operand = operand
+        self.origin = origin
+        """The variable or field that the operation reads, for error messages."""
 
 
 def _syntax_error(problem: str, near: bytes, line: int) -> Error:
@@ -291,7 +292,7 @@ class Parser:
     def _literal(self) -> list[Node]:
         """Parse a constant or a table constructor. Return an empty list if neither follows."""
         token = self._token
-        if token.kind in ("<number>", "<string>", *_CONSTANTS):
+        if token.kind in ("<number>", "<string>") or token.kind in _CONSTANTS:
             self._advance()
             return [self._node("constant", _CONSTANTS.get(token.kind, token.value))]
         if not self._accept("{"):

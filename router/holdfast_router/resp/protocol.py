@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from typing import Final
 
-from .replies import Double, Error, NilArray, Refused, Reply, Status
+from .replies import Double, Error, NilArray, Refused, Reply, Status, Verbatim
 
 ANONYMOUS_BYTES_MAX: Final = 4 << 10
 """The maximum size of an encoded command before authentication."""
@@ -24,10 +24,6 @@ _ONE_LINE: Final = bytes.maketrans(b"\r\n", b"  ")
 
 class ProtocolError(Exception):
     """The client's bytes are not commands, so its connection must be closed."""
-
-
-class Verbatim(bytes):
-    """Text for people to read, which RESP3 distinguishes from other strings."""
 
 
 class Parser:

@@ -25,6 +25,10 @@ class Double:
     text: bytes
 
 
+class Verbatim(bytes):
+    """Text for people to read, which RESP3 distinguishes from other strings."""
+
+
 class NilArray:
     """The nil of an aborted ``EXEC`` and of a ``BLPOP`` that timed out, which RESP2 encodes as an array."""
 

@@ -7,8 +7,6 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Final
 
-from msgspec import Struct
-
 from .arguments import integer, is_flush_mode, shown, wrong_arity
 from .commands import Context
 from .lua import Run
@@ -41,16 +39,17 @@ class _Scripts:
     size: int = 0
 
 
-class ScriptCall(Struct):
+class ScriptCall:
     """A command that is ready to run. Running it has no effect outside its context, so it can be repeated."""
 
-    outcome: _Script | Refused | Reply = None
-    """The script to run, or else the reply or refusal."""
-    keys: Sequence[bytes] = ()
-    """The declared keys. A script may use another key instead, as in Redis."""
-    argv: Sequence[bytes] = ()
-    parsed: int = 0
-    """The number of tokens that were parsed for this command, which count toward the tenant's rate."""
+    def __init__(self) -> None:
+        self.outcome: _Script | Refused | Reply = None
+        """The script to run, or else the reply or refusal."""
+        self.keys: Sequence[bytes] = ()
+        """The declared keys. A script may use another key instead, as in Redis."""
+        self.argv: Sequence[bytes] = ()
+        self.parsed = 0
+        """The number of tokens that were parsed for this command, which count toward the tenant's rate."""
 
     def run(self, context: Context) -> Reply:
         """Return the reply, and add the steps to the context's key. Raise ``Refused`` to discard the writes."""

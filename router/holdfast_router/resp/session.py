@@ -23,8 +23,8 @@ from .keyspace import Keyspace, run_each
 from .lua import RUN_STEPS_MAX
 from .names import database_number, database_prefix, lock_name
 from .pacing import FREE_STEPS, Budget, Pacer
-from .protocol import COMMAND_BYTES_MAX, ProtocolError, Verbatim
-from .replies import NIL_ARRAY, OK, Error, Refused, Reply, Status
+from .protocol import COMMAND_BYTES_MAX, ProtocolError
+from .replies import NIL_ARRAY, OK, Error, Refused, Reply, Status, Verbatim
 from .scripts import ScriptCache
 
 T = TypeVar("T")

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from holdfast_router.resp.protocol import COMMAND_BYTES_MAX, Parser, ProtocolError, Verbatim, encode
-from holdfast_router.resp.replies import NIL_ARRAY, Double, Error, Refused, Status
+from holdfast_router.resp.protocol import COMMAND_BYTES_MAX, Parser, ProtocolError, encode
+from holdfast_router.resp.replies import NIL_ARRAY, Double, Error, Refused, Status, Verbatim
 from tests.router.resp.raw_client import packed
 
 

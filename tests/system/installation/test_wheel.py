@@ -29,6 +29,7 @@ ALIKE = (
     *(f"tests/router/admission/test_{name}.py" for name in ("bucket", "rate_limiter")),
     *(f"tests/router/dispatch/test_{name}.py" for name in ("circuit_breaker", "group_dispatch", "fair_queue")),
     *(f"tests/router/dispatch/test_{name}.py" for name in ("concurrency_limit", "resend_budget")),
+    *(f"tests/router/resp/test_{name}.py" for name in ("commands", "connection", "lua", "protocol")),
     *(f"tests/router/sdk/test_{name}.py" for name in ("handshake", "retry_abuse", "request_checker")),
     "tests/simulation/test_simulation.py::test_simulated_run_violates_no_guarantee",
 )
@@ -66,6 +67,7 @@ def test_wheel_is_compiled_and_passes_same_tests_as_sources(tmp_path: Path) -> N
 
     fresh.test("-k", "not mutant and not seeded", *ALIKE)
     fresh.test("tests/shard/machine/test_model.py", marks="not soak")
+    fresh.test("tests/router/resp/test_lua.py", "tests/router/resp/test_replay.py", marks="long and not soak")
 
 
 def test_editable_install_runs_uncompiled_sources() -> None:
