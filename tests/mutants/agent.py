@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Any
 
 from holdfast.agent import idle
@@ -30,17 +31,17 @@ _ADOPTED, _ASKS = AdoptedLock.__init__, IdleLocks.asks
 _RESUMED, _BELIEVE, _CONNECTION = Upstream.resume, AgentHold.set_deadline, ProcessConnection.__init__
 
 
-def _counts_from_the_answer(self: Reply, token: int, until_ms: float) -> float:
+def _counts_from_the_answer(self: Reply, token: int, until_ms: float, quiet_ms: float | None = None) -> float:
     self.arrived_ms = self.upstream.core.clock()
-    return _TOLD(self, token, until_ms)
+    return _TOLD(self, token, until_ms, quiet_ms)
 
 
-def _counts_from_before_the_request(self: Reply, token: int, until_ms: float) -> float:
-    return _TOLD(self, token, until_ms + 500.0)
+def _counts_from_before_the_request(self: Reply, token: int, until_ms: float, quiet_ms: float | None = None) -> float:
+    return _TOLD(self, token, until_ms + 500.0, quiet_ms)
 
 
-def _takes_a_closed_connection_for_an_end(self: Process, outlet: Outlet) -> None:
-    _DISCONNECTED(self, outlet)
+def _takes_a_closed_connection_for_an_end(self: Process, outlet: Outlet, *, unread: bool = False) -> None:
+    _DISCONNECTED(self, outlet, unread=unread)
     for lock in self.held.values():
         lock.abandon()
     self.held.clear()
@@ -75,8 +76,8 @@ def _never_takes_silence_for_an_end(self: HeldLock, now_ms: float) -> None:
     pass
 
 
-def _forgets_who_waits(self: Process) -> SavedProcess:
-    saved = _SAVED(self)
+def _forgets_who_waits(self: Process, upstreams: Sequence[Upstream] = ()) -> SavedProcess:
+    saved = _SAVED(self, upstreams)
     saved.own = [lock for lock in saved.own if lock.reply is None]
     return saved
 
@@ -94,8 +95,8 @@ def _lets_go_of_settled_locks_here(self: OwnLock, reply: Reply | None = None) ->
     return False
 
 
-def _tells_a_deadline_of_its_own(self: Reply, token: int, until_ms: float) -> float:
-    return _TOLD(self, token, max(until_ms, self.arrived_ms + 30_000.0))
+def _tells_a_deadline_of_its_own(self: Reply, token: int, until_ms: float, quiet_ms: float | None = None) -> float:
+    return _TOLD(self, token, max(until_ms, self.arrived_ms + 30_000.0), quiet_ms)
 
 
 def _believes_who_has_let_go(self: AdoptedLock, process: Holder, upstream: Upstream, claimed: ClaimedHold) -> None:

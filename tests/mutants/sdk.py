@@ -53,10 +53,10 @@ def _sees_no_jump(self: ClientCore) -> None:
     pass
 
 
-def _counts_from_the_grant(self: Hold, token: int) -> None:
+def _counts_from_the_grant(self: Hold, token: int, name: str) -> None:
     if self.lease is not None:
         self.lease.until_ms = leases.valid_until(self.core.now_ms, self.ttl_ms)
-    _GRANTED(self, token)
+    _GRANTED(self, token, name)
 
 
 def _believes_until_a_timer_says_otherwise(self: Hold) -> float:
