@@ -8,7 +8,17 @@ from pathlib import Path
 
 from .mutant import Mutant
 
-_NOT_MUTANTS = {"__main__", "catalogue", "catching", "mutant", "plugin", "searching", "table", "test_mutants"}
+_NOT_MUTANTS = {
+    "__main__",
+    "catalogue",
+    "catching",
+    "mutant",
+    "plugin",
+    "progress",
+    "searching",
+    "table",
+    "test_mutants",
+}
 
 MUTANTS: tuple[Mutant, ...] = tuple(
     each

@@ -2,23 +2,30 @@
 
 from __future__ import annotations
 
+import gc
+import multiprocessing
 import os
-import subprocess
-import sys
 import tempfile
 import time
 from dataclasses import dataclass
 from pathlib import Path
 
 import msgspec
+import pytest
+
+from tests.support.sources import ROOT
 
 from .mutant import Catcher, Mutant, Selection
+from .searching import search
 
-ROOT = Path(__file__).parents[2]
 TEST_S_MAX = 120
 """The timeout for one test. A test that hangs because of a mutant counts as failed."""
 RUN_S_MAX = 600
 """The timeout for one catcher. A catcher that times out has not caught the mutant."""
+
+# Importing the mutants takes longer than most catchers run, so one process does it and is then forked for each catcher.
+_FORKS = multiprocessing.get_context("forkserver")
+_FORKS.set_forkserver_preload([__name__, "tests.mutants.plugin"])
 
 
 class Verdict(msgspec.Struct):
@@ -91,29 +98,39 @@ def _run_long_tests(selection: Selection, name: str, fast: Verdict) -> Verdict:
 
 def _run(catcher: Catcher, name: str, marks: str = "not long", only: str = "") -> Verdict:
     with tempfile.TemporaryDirectory() as folder:
-        file = Path(folder) / "verdict"
-        command, environment = _command(catcher, name, marks, only, file)
+        file, output = Path(folder) / "verdict", Path(folder) / "output"
+        output.touch()
+        process = _FORKS.Process(target=_judge, args=(catcher, name, marks, only, file, output))
+        process.start()
         try:
-            done = subprocess.run(
-                command, cwd=ROOT, env=environment, capture_output=True, text=True, timeout=RUN_S_MAX, check=False
-            )
-        except subprocess.TimeoutExpired:
-            return Verdict(0, "", f"not done within {RUN_S_MAX} s", [])
+            process.join(RUN_S_MAX)
+            if process.is_alive():
+                return Verdict(0, "", f"not done within {RUN_S_MAX} s", [])
+        finally:
+            process.kill()
+            process.join()
         if not file.exists():
-            last = (done.stderr or done.stdout).strip().splitlines()[-1:] or ["no output"]
+            last = output.read_text(errors="replace").strip().splitlines()[-1:] or ["no output"]
             return Verdict(0, "", f"it did not run: {last[0]}", [])
         return msgspec.json.decode(file.read_bytes(), type=Verdict)
 
 
-def _command(catcher: Catcher, name: str, marks: str, only: str, verdict: Path) -> tuple[list[str], dict[str, str]]:
+def _judge(catcher: Catcher, name: str, marks: str, only: str, verdict: Path, output: Path) -> None:
+    """Run a catcher in this process, which is a new fork, and write its verdict."""
+    gc.freeze()  # so that garbage collections do not copy the memory of the imported modules
+    os.chdir(ROOT)
+    with output.open("ab") as file:
+        for stream in (1, 2):
+            os.dup2(file.fileno(), stream)
     # What an outer pytest has set would be taken for settings of the inner one.
-    environment = {key: value for key, value in os.environ.items() if not key.startswith("PYTEST_")}
+    for key in [key for key in os.environ if key.startswith("PYTEST_")]:
+        del os.environ[key]
     if not isinstance(catcher, Selection):
-        seeds = str(catcher.first), str(catcher.seeds_max)
-        return [sys.executable, "-m", "tests.mutants.searching", name, *seeds, str(verdict)], environment
-    command = [
-        sys.executable, "-m", "pytest", "-q", "-p", "tests.mutants.plugin", "-p", "no:cacheprovider",
-        f"--timeout={TEST_S_MAX}", "-m", marks, f"--only-test={only}", f"--mutant={name}",
-        f"--verdict={verdict}", *(["--mutant-children"] if catcher.children else []), *catcher.tests,
+        verdict.write_bytes(msgspec.json.encode(search(name, catcher.first, catcher.seeds_max)))
+        return
+    options = [
+        "-q", "-p", "no:cacheprovider", "-W", "ignore::pytest.PytestAssertRewriteWarning", f"--timeout={TEST_S_MAX}",
+        "-m", marks, f"--only-test={only}", f"--mutant={name}", f"--verdict={verdict}",
+        *(["--mutant-children"] if catcher.children else []), *catcher.tests,
     ]  # fmt: skip
-    return command, environment
+    pytest.main(["-p", "tests.mutants.plugin", *options])

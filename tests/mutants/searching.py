@@ -1,10 +1,6 @@
-"""Runs the simulator with a mutant: ``python -m tests.mutants.searching NAME FIRST SEEDS_MAX VERDICT``."""
+"""Runs the simulator with a mutant."""
 
 from __future__ import annotations
-
-import json
-import sys
-from pathlib import Path
 
 from tests.mutants.catalogue import mutant
 from tests.simulation.search import first_failure
@@ -19,7 +15,3 @@ def search(name: str, first: int, seeds_max: int) -> dict[str, object]:
     mistakes = [] if clean is None else [f"seed {found.seed} fails without the mutant too: {clean.violation}"]
     failed = "" if mistakes else f"seed {found.seed}"
     return {"ran": found.seeds_run, "failed": failed, "why": found.violation, "mistakes": mistakes}
-
-
-if __name__ == "__main__":
-    Path(sys.argv[4]).write_text(json.dumps(search(sys.argv[1], int(sys.argv[2]), int(sys.argv[3]))))

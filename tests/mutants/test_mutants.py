@@ -2,16 +2,21 @@
 
 from __future__ import annotations
 
+import contextlib
+import inspect
 import re
+from collections.abc import Callable
 from pathlib import Path
 
 import pytest
 
 from tests.mutants.catalogue import MUTANTS, mutant
-from tests.mutants.catching import ROOT, Catch, Result, catch, trouble_without_mutant
+from tests.mutants.catching import Catch, Result, catch, trouble_without_mutant
 from tests.mutants.mutant import Mutant, Promise, Selection
+from tests.mutants.progress import Saved
 from tests.mutants.table import markdown
 from tests.shard.raft.regressions import ROWS
+from tests.support.sources import ROOT
 
 SAMPLE = ["layout: a deposed controller's records count", "layout: a group waits at an even size"]
 """Mutants that one quick test file catches. ``make mutants`` runs all of them, which takes minutes."""
@@ -20,6 +25,23 @@ SAMPLE = ["layout: a deposed controller's records count", "layout: a group waits
 @pytest.mark.parametrize("each", MUTANTS, ids=lambda each: each.name)
 def test_mutant_finds_the_code_that_it_patches(each: Mutant, monkeypatch: pytest.MonkeyPatch) -> None:
     each.apply(monkeypatch)
+    for owner, name, real in monkeypatch._setattr:
+        replacement = inspect.getattr_static(owner, name, None)
+        if inspect.isfunction(real) and inspect.isfunction(replacement):
+            assert accepts_all_parameters(replacement, real), f"the parameters of {real.__qualname__} have changed"
+
+
+def accepts_all_parameters(replacement: Callable[..., object], real: Callable[..., object]) -> bool:
+    """Return whether a call with all parameters of ``real``, the last few of them by name, fits ``replacement``."""
+    parameters = inspect.signature(real).parameters.values()
+    if any(each.kind == each.VAR_POSITIONAL for each in parameters):
+        return True
+    names = [each.name for each in parameters if each.kind != each.VAR_KEYWORD]
+    for count in range(len(names) + 1):
+        with contextlib.suppress(TypeError):
+            inspect.signature(replacement).bind(*names[:count], **dict.fromkeys(names[count:]))
+            return True
+    return False
 
 
 def test_mutant_names_are_unique_and_their_test_files_exist() -> None:
@@ -91,6 +113,21 @@ def test_long_test_catches_a_mutant_only_if_it_passes_without_it(tmp_path: Path,
 def test_report_table_escapes_pipes_in_test_names() -> None:
     result = Result(MUTANTS[0], (Catch("tests/test_x.py::test_y[a|b]", "3 tests", ""),), (), 1.0)
     assert "| test_x.py::test_y[a\\|b] | 3 tests | 1.0 |" in markdown([result])
+
+
+def test_resumed_run_keeps_only_catches_and_only_for_the_same_sources(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("tests.mutants.progress.digest_of", lambda _: "before")
+    caught, saved = Result(MUTANTS[0], (Catch("test", "1 tests", "why"),), (), 1.0), Saved(tmp_path / "saved")
+    saved.add_passed("tests/test_x.py")
+    saved.add(caught)
+    saved.add(Result(MUTANTS[1], (), ("3 tests passed",), 1.0))
+    resumed = Saved(tmp_path / "saved")
+    assert (resumed.passed, resumed.results) == ({"tests/test_x.py"}, {MUTANTS[0].name: caught})
+    monkeypatch.setattr("tests.mutants.progress.digest_of", lambda _: "after")
+    changed = Saved(tmp_path / "saved")
+    assert (changed.passed, changed.results) == (set(), {})
 
 
 def test_unknown_mutant_name_is_rejected() -> None:
