@@ -14,6 +14,7 @@ from rich.console import Console
 from rich.progress import BarColumn, Progress, TaskID, TextColumn, TimeRemainingColumn
 
 from .events import now
+from .faults import FAULTS
 from .keep import keep
 from .nemesis import Nemesis
 from .run import Plan, make
@@ -27,6 +28,8 @@ def main() -> int:
     parser.add_argument("--workers", type=int, default=4, help="client processes without an agent")
     parser.add_argument("--agents", type=int, default=2, help="each with two more client processes")
     parser.add_argument("--callers", type=int, default=4, help="concurrent callers in each")
+    names = [fault.name for fault in FAULTS]
+    parser.add_argument("--faults", nargs="+", choices=names, default=names, metavar="NAME", help="only these faults")
     parser.add_argument("--out", type=Path, help="a new folder for all that is kept; else one in the temporary folder")
     parser.add_argument("--keep", action="store_true", help="keep the folder also when nothing is wrong")
     parser.add_argument("--proxies", action="store_true", help="links through a proxy, as where there is no root")
@@ -40,6 +43,7 @@ def main() -> int:
         options.callers,
         options.proxies,
         agents=options.agents,
+        faults=tuple(fault for fault in FAULTS if fault.name in options.faults),
     )
     console = Console(stderr=True)
     console.print(f"seed {plan.seed}, {options.minutes:g} minutes, in {directory}")

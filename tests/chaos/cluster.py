@@ -13,11 +13,13 @@ from .network import HUB, Links
 NODES: Final = 3
 SECOND_ROUTER: Final = NODES + 1
 """The host number of the second router. The first router runs on the hub, with the clients."""
+NODE_HOSTS: Final = (*range(1, NODES + 1), SECOND_ROUTER + 1)
+"""The hosts for nodes. One of them is always free for a node that joins."""
 DRIFTING: Final = 2
-"""The node whose clocks all run fast, within the permitted drift."""
+"""The host whose clocks all run fast, within the permitted drift."""
 DRIFT: Final = 1.003
 JUMPING: Final = 3
-"""The node whose wall clock jumps."""
+"""The host whose wall clock jumps."""
 CLOCK_FILE: Final = "wall-clock"
 
 
@@ -48,6 +50,9 @@ class ChaosCluster(LocalCluster):
         self._clocks = clocks
         self._second: ServerProcess | None = None
         self._second_address = ""
+        self._hosts = {number: number for number in range(1, NODES + 1)}
+        self._joining = 0
+        """The host of the node that has joined last, or is joining."""
 
     @property
     def routers(self) -> list[ServerProcess]:
@@ -77,17 +82,37 @@ class ChaosCluster(LocalCluster):
     def node_addresses(self, count: int) -> list[str]:
         if self.links is None:
             return super().node_addresses(count)
-        return [self.links.reach(number) for number in range(1, count + 1)]
+        return [self.links.reach(host) for host in ([self._joining] if self._joining else range(1, count + 1))]
+
+    def add_node(self, join_token: str, *, replaces: int | None = None, timeout_s: float = 30.0) -> int:
+        free = min(set(NODE_HOSTS) - set(self.node_hosts))
+        self._joining = free if replaces is None else self.node_host(replaces)
+        number = super().add_node(join_token, replaces=replaces, timeout_s=timeout_s)
+        self._hosts[number] = self._joining
+        return number
+
+    def node_host(self, number: int) -> int:
+        return self._hosts.get(number, self._joining)
+
+    @property
+    def node_hosts(self) -> list[int]:
+        """The hosts that have a node."""
+        return sorted(set(map(self.node_host, list(self.nodes))))
+
+    def data_of(self, number: int) -> Path:
+        return self.directory / self._local_nodes()[number].name
 
     def node_prefix(self, number: int) -> list[str]:
-        return [*(self.links.prefix(number) if self.links is not None else []), *self._clock_of(number)]
+        host = self.node_host(number)
+        return [*(self.links.prefix(host) if self.links is not None else []), *self._clock_of(host)]
 
     def node_arguments(self, number: int) -> list[str]:
         if self.links is None:
             return []
-        if self.links.listen(number) == self.links.reach(number):
+        host = self.node_host(number)
+        if self.links.listen(host) == self.links.reach(host):
             return ["--plaintext"]
-        return ["--plaintext", "--listen", self.links.listen(number), "--advertise", self.links.reach(number)]
+        return ["--plaintext", "--listen", self.links.listen(host), "--advertise", self.links.reach(host)]
 
     def router_arguments(self) -> list[str]:
         return ["--plaintext"] if self.links is not None else []
@@ -104,11 +129,11 @@ class ChaosCluster(LocalCluster):
         part.write_text(offset + "\n")
         part.replace(part.with_name(CLOCK_FILE))
 
-    def _clock_of(self, number: int) -> list[str]:
-        if self._clocks is None or number not in (DRIFTING, JUMPING):
+    def _clock_of(self, host: int) -> list[str]:
+        if self._clocks is None or host not in (DRIFTING, JUMPING):
             return []
         clock = ["env", f"LD_PRELOAD={self._clocks}"]
-        if number == DRIFTING:
+        if host == DRIFTING:
             return [*clock, f"FAKETIME=+0 x{DRIFT}"]
         file = self.directory.with_name(CLOCK_FILE).absolute()
         # What is promised is that jumps of the *wall* clock do not matter; the monotonic one has none to begin with.
@@ -118,7 +143,7 @@ class ChaosCluster(LocalCluster):
     def _start_second(self) -> None:
         listen = self.links.listen(SECOND_ROUTER) if self.links is not None else "127.0.0.1:0"
         prefix = self.links.prefix(SECOND_ROUTER) if self.links is not None else []
-        arguments = ["holdfast_router", "--formation", str(self.formation)]
+        arguments = ["holdfast_router", "--formation", str(self.formation), *self._join_option()]
         arguments += [*self.router_arguments(), "--http", "", "--listen", listen]
         log = self.directory / "logs" / "router-2.log"
         second = self._second = ServerProcess("router 2", arguments, log, self.guardian, prefix)

@@ -24,14 +24,10 @@ EXIT_DATA: Final = 3
 EXIT_DISK: Final = 4
 
 
-def _directory(scene: Scene, node: int) -> Path:
-    return scene.cluster.directory / f"node-{node}"
-
-
 async def fill_disk(scene: Scene) -> None:
     """Fill a node's disk, check the node's exit code, and restart it after freeing the space."""
     node = await scene.node()
-    directory = _directory(scene, node)
+    directory = scene.cluster.data_of(node)
     await scene.end(node, signal.SIGTERM)
     with small_disk(directory):
         await scene.restart(node)
@@ -49,7 +45,7 @@ async def tear_journal(scene: Scene) -> None:
     """Add a torn write after a journal's last record, and check that the node still starts."""
     node = await scene.node()
     await scene.end(node, signal.SIGKILL)
-    tear_tail(_directory(scene, node), scene.chance)
+    tear_tail(scene.cluster.data_of(node), scene.chance)
     await scene.restart(node)
 
 
@@ -57,7 +53,7 @@ async def flip_and_restore(scene: Scene) -> None:
     """Flip a journal byte, check that the node refuses to start, then restore the byte and restart the node."""
     node = await scene.node()
     await scene.end(node, signal.SIGKILL)
-    flip = await asyncio.to_thread(flip_synced, _directory(scene, node), scene.chance)
+    flip = await asyncio.to_thread(flip_synced, scene.cluster.data_of(node), scene.chance)
     scene.say(f"{flip.path.name}, byte {flip.offset}")
     await _refuses(scene, node)
     flip.apply()
@@ -68,7 +64,7 @@ async def flip_and_replace(scene: Scene) -> None:
     """Flip a journal byte, then replace the disk offline as ``docs/operations/recovery.md`` describes."""
     node = await scene.node()
     await scene.end(node, signal.SIGKILL)
-    flip = await asyncio.to_thread(flip_synced, _directory(scene, node), scene.chance)
+    flip = await asyncio.to_thread(flip_synced, scene.cluster.data_of(node), scene.chance)
     scene.say(f"{flip.path.name}, byte {flip.offset}")
     await _refuses(scene, node)
     for peer in scene.peers(node):
@@ -89,9 +85,9 @@ async def _refuses(scene: Scene, node: int) -> None:
 
 
 def _replace(scene: Scene, node: int) -> None:
-    directory = _directory(scene, node)
+    directory = scene.cluster.data_of(node)
     new = directory.with_name(directory.name + ".new")
-    survivors = [str(_directory(scene, peer)) for peer in scene.peers(node)]
+    survivors = [str(scene.cluster.data_of(peer)) for peer in scene.peers(node)]
     holdfast = str(Path(sys.executable).with_name("holdfast"))
     command = [holdfast, "node", "replace", "--node", str(node), "--out", str(new)]
     done = subprocess.run([*command, *survivors], capture_output=True, text=True, check=False)
@@ -105,5 +101,5 @@ def _replace(scene: Scene, node: int) -> None:
 async def _caught_up(scene: Scene, node: int) -> None:
     """Wait until the node has caught up. No other disk may be lost before then."""
     async with asyncio.timeout(READY_S):
-        while (_directory(scene, node) / "fresh").exists():
+        while (scene.cluster.data_of(node) / "fresh").exists():
             await asyncio.sleep(0.05)

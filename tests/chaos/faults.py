@@ -6,7 +6,7 @@ from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from enum import Enum
 
-from . import agent_faults, damage, disk_faults, link_faults, network, process_faults
+from . import agent_faults, changes, damage, disk_faults, link_faults, network, process_faults
 from .cluster import libfaketime
 from .scene import Scene
 
@@ -21,6 +21,7 @@ class Lane(Enum):
     ROUTERS = "routers"
     CLIENTS = "clients"
     AGENTS = "agents"
+    SLOTS = "slots"
 
 
 class Need(Enum):
@@ -53,7 +54,7 @@ class Fault:
         return self.act.__name__
 
 
-FAULTS = (
+FAILURES = (
     Fault(process_faults.kill_node, Lane.NODES, 6),
     Fault(process_faults.kill_majority, Lane.NODES, 1),
     Fault(process_faults.kill_all_nodes, Lane.NODES, 2),
@@ -87,3 +88,10 @@ FAULTS = (
     Fault(agent_faults.rob_cut_off_agent, Lane.AGENTS, 2),
     Fault(agent_faults.kill_parent, Lane.AGENTS, 2),
 )
+CHANGES = (
+    Fault(changes.replace_node, Lane.NODES, 2),
+    Fault(changes.add_and_remove_node, Lane.NODES, 2),
+    Fault(changes.change_replicas, Lane.NODES, 1),
+    Fault(changes.change_groups, Lane.SLOTS, 1),
+)
+FAULTS = FAILURES + CHANGES

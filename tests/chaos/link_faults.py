@@ -50,8 +50,8 @@ async def cut(scene: Scene, links: Links) -> AsyncIterator[None]:
 
 
 async def _cut_from_peers(scene: Scene, links: Callable[[int, int], Links]) -> None:
-    node = await scene.node()
-    async with cut(scene, list(itertools.chain.from_iterable(links(node, peer) for peer in scene.peers(node)))):
+    node = await scene.node_host()
+    async with cut(scene, list(itertools.chain.from_iterable(links(node, peer) for peer in scene.peer_hosts(node)))):
         await scene.pause(*CUT_S)
     await scene.ready()
 
@@ -70,23 +70,23 @@ async def deafen_node(scene: Scene) -> None:
 
 async def cut_pair(scene: Scene) -> None:
     """Disconnect two nodes from each other while both can still reach the third."""
-    node = await scene.node()
-    peer = scene.chance.choice(scene.peers(node))
-    scene.say(f"from node {peer}")
+    node = await scene.node_host()
+    peer = scene.chance.choice(scene.peer_hosts(node))
+    scene.say(f"from host {peer}")
     async with cut(scene, both_ways(node, peer)):
         await scene.pause(*CUT_S)
     await scene.ready()
 
 
 async def cut_every_node(scene: Scene) -> None:
-    links = list(itertools.permutations(scene.cluster.nodes, 2))
+    links = list(itertools.permutations(scene.cluster.node_hosts, 2))
     async with cut(scene, links):
         await scene.pause(*ALL_CUT_S)
     await scene.ready()
 
 
 async def slow_node(scene: Scene) -> None:
-    node = await scene.node()
+    node = await scene.node_host()
     rate_kbit = scene.chance.randint(*RATE_KBIT)
     scene.say(f"{rate_kbit} kbit/s")
     await asyncio.to_thread(scene.links.slow, node, rate_kbit)
@@ -98,7 +98,7 @@ async def slow_node(scene: Scene) -> None:
 
 
 async def lossy_node(scene: Scene) -> None:
-    node = await scene.node()
+    node = await scene.node_host()
     percent = scene.chance.randint(*LOSS_PERCENT)
     scene.say(f"{percent} %")
     await asyncio.to_thread(scene.links.lose, node, percent)
@@ -112,9 +112,10 @@ async def lossy_node(scene: Scene) -> None:
 async def cut_router_from_nodes(scene: Scene) -> None:
     """Cut the links between a router and some nodes, in one or both directions, while the nodes stay connected."""
     router = scene.cluster.host_of(scene.router())
-    nodes = scene.chance.sample(list(scene.cluster.nodes), scene.chance.randint(1, len(scene.cluster.nodes)))
+    hosts = scene.cluster.node_hosts
+    nodes = scene.chance.sample(hosts, scene.chance.randint(1, len(hosts)))
     way = scene.chance.choice((both_ways, unheard, deaf))
-    scene.say(f"from nodes {sorted(nodes)}, {way.__name__}")
+    scene.say(f"from hosts {sorted(nodes)}, {way.__name__}")
     async with cut(scene, list(itertools.chain.from_iterable(way(router, node) for node in nodes))):
         with scene.silent_router():
             await scene.pause(*CUT_S)

@@ -14,7 +14,13 @@ from .faults import Fault, Lane
 from .scene import Scene
 from .workers import Workers
 
-PAUSES_S = {Lane.NODES: (0.5, 4.0), Lane.ROUTERS: (2.0, 8.0), Lane.CLIENTS: (1.0, 6.0), Lane.AGENTS: (1.0, 6.0)}
+PAUSES_S = {
+    Lane.NODES: (0.5, 4.0),
+    Lane.ROUTERS: (2.0, 8.0),
+    Lane.CLIENTS: (1.0, 6.0),
+    Lane.AGENTS: (1.0, 6.0),
+    Lane.SLOTS: (2.0, 30.0),
+}
 HURRIED = 0.3
 """The factor by which pauses are shortened when a run is limited by its number of faults rather than by time."""
 
@@ -55,7 +61,8 @@ class Nemesis:
         chance = random.Random(f"{self._seed}/{lane.value}")
         faults = [fault for fault in self._faults if fault.lane == lane]
         while True:
-            await asyncio.sleep(chance.uniform(*PAUSES_S[lane]) * (HURRIED if self._enough else 1.0))
+            pause_s = chance.uniform(*PAUSES_S[lane]) * (HURRIED if self._enough else 1.0)
+            await asyncio.sleep(min(pause_s, until - now()))
             if now() >= until or 0 < self._enough <= len(self.spans):
                 return
             (fault,) = chance.choices(faults, [fault.weight for fault in faults])

@@ -17,9 +17,10 @@ from holdfast.cluster import ClusterError, ClusterStatus
 from holdfast.errors import HoldfastError
 
 from .agents import Agent, AgentFailed
-from .cluster import ChaosCluster, libfaketime
+from .cluster import NODE_HOSTS, ChaosCluster, libfaketime
+from .coverage import Coverage, coverage_of
 from .events import EventFile, now, read_events
-from .faults import FAULTS, Lane, Need, missing_needs
+from .faults import FAULTS, Fault, Lane, Need, missing_needs
 from .history import History
 from .judge import violations
 from .nemesis import Nemesis, Span
@@ -32,8 +33,7 @@ from .sets import Set, SetStore
 from .workers import Workers
 from .workload import CAPACITY, HOME, LISTENED, NAMES
 
-HOSTS: Final = 4
-"""The number of hosts: three nodes and the second router."""
+HOSTS: Final = max(NODE_HOSTS)
 FINISH_S: Final = 45.0
 """The time after the faults within which every pending call must return. It covers the longest wait and a lease
 expiry."""
@@ -60,6 +60,7 @@ class Plan:
     """The number of faults after which the run ends early, with shorter pauses between them; 0 for no limit."""
     agents: int = 2
     """The number of agents. Each serves two additional client processes, which use ``holdfast.sync``."""
+    faults: tuple[Fault, ...] = FAULTS
 
 
 @dataclass(slots=True)
@@ -79,6 +80,7 @@ class Report:
     """The number of grants that the agents counted."""
     local: int = 0
     """The number of grants that the agents made locally, without a request to the service."""
+    coverage: Coverage = field(default_factory=Coverage)
 
     def gaps_s(self, lane: str) -> list[float]:
         """Return the longest time without a grant for each fault in the lane."""
@@ -103,7 +105,7 @@ def make(plan: Plan, progress: Callable[[Nemesis], None]) -> Report:
             clients, cluster.guardian, cluster.urls, cluster.api_key, plan.seed, plan.callers, agents, fronts
         )
         SetStore(workers.store).close()
-        faults = [fault for fault in FAULTS if fault.need not in missing and (agents or fault.lane != Lane.AGENTS)]
+        faults = [fault for fault in plan.faults if fault.need not in missing and (agents or fault.lane != Lane.AGENTS)]
         nemesis = Nemesis(cluster, workers, faults, plan.seed, plan.enough)
         report = asyncio.run(_Run(plan, cluster, workers, nemesis).go(progress))
     report.missing = missing
@@ -212,7 +214,9 @@ class _Run:
         store.close()
         if report.lost[Set.GUARDED]:
             self._broken(f"{report.lost[Set.GUARDED]} acknowledged elements of the guarded set were lost")
-        for log in sorted((self._cluster.directory / "logs").iterdir()):
+        logs = sorted((self._cluster.directory / "logs").iterdir())
+        report.coverage = coverage_of(history, self._workers.kinds, logs)
+        for log in logs:
             lines = log.read_text(errors="replace").splitlines()
             if any("Traceback" in line and os.strerror(errno.ENOSPC) not in line for line in lines):
                 self._broken(f"{log.name} shows an error that is no full disk's")

@@ -58,6 +58,13 @@ class Scene:
     def peers(self, node: int) -> list[int]:
         return [number for number in self.cluster.nodes if number != node]
 
+    async def node_host(self) -> int:
+        """Choose a node as :meth:`node` does, and return its host."""
+        return self.cluster.node_host(await self.node())
+
+    def peer_hosts(self, host: int) -> list[int]:
+        return [each for each in self.cluster.node_hosts if each != host]
+
     def router(self) -> ServerProcess:
         router = self.chance.choice(self.cluster.routers)
         self.say(router.name)

@@ -15,6 +15,7 @@ VIOLATIONS_SHOWN = 20
 def summary(report: Report) -> str:
     history = report.history
     lines = [f"{len(history.calls)} calls, {history.grants()} grants in {report.ended - report.began:.0f} s"]
+    lines += report.coverage.lines()
     lines.append(f"through agents: {report.by_agents} grants, {report.local} of them local")
     lines.append("other ways: " + ", ".join(f"{way} {grants}" for way, grants in sorted(history.ways().items())))
     lines.append(f"{'operation':<12}" + "".join(f"{outcome:>10}" for outcome in Outcome))

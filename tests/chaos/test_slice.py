@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 
+from .faults import CHANGES, FAILURES, Fault, Lane
 from .keep import keep
 from .nemesis import Nemesis
 from .run import Plan, make
@@ -23,7 +24,7 @@ def _silent(nemesis: Nemesis) -> None:
 @pytest.mark.long
 @pytest.mark.timeout(300)
 def test_run_with_sixteen_faults_violates_no_guarantee(tmp_path: Path, request: pytest.FixtureRequest) -> None:
-    plan = Plan(SECONDS_MAX, SEED, tmp_path / "chaos", workers=3, callers=6, enough=FAULTS, agents=1)
+    plan = Plan(SECONDS_MAX, SEED, tmp_path / "chaos", workers=3, callers=6, enough=FAULTS, agents=1, faults=FAILURES)
     report = make(plan, _silent)
     if report.violations:
         keep(plan, report)
@@ -37,3 +38,15 @@ def test_run_with_sixteen_faults_violates_no_guarantee(tmp_path: Path, request: 
     ways = {f"{way}{through}" for way in ("listening", "claim", "once") for through in ("", " through an agent")}
     assert set(report.history.ways()) == {"hold", "resumable hold", "attach", "redis-py", *ways}
     assert report.by_agents > report.local > 0
+    assert all(report.coverage.grants.values()), report.coverage
+
+
+@pytest.mark.long
+@pytest.mark.soak
+@pytest.mark.timeout(900)
+@pytest.mark.parametrize("change", CHANGES, ids=lambda change: change.name)
+def test_run_with_a_change_of_the_cluster_violates_no_guarantee(tmp_path: Path, change: Fault) -> None:
+    plan = Plan(SECONDS_MAX, SEED, tmp_path / "chaos", workers=2, enough=1, agents=1, faults=(change,))
+    report = make(plan, _silent)
+    assert report.violations == []
+    assert report.coverage.changes["moves of slots" if change.lane == Lane.SLOTS else "changes of voters"] > 0

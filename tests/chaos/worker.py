@@ -53,8 +53,8 @@ async def work(options: argparse.Namespace) -> None:
     stopping, loop = threading.Event(), asyncio.get_running_loop()
     loop.add_signal_handler(signal.SIGTERM, stopping.set)
     started = json.dumps({"worker": options.number})
-    if options.agent:
-        # Lazily, because its agent may have a fault just now.
+    if options.blocking:
+        # Lazily, because its agent or router may have a fault just now.
         with holdfast.sync.connect(timeout=TIMEOUT_S, lazy=True) as blocking:
             print(started, flush=True)
             await _in_threads(list(callers(awaitable(blocking), options, stopping)), stopping)
@@ -81,6 +81,7 @@ def read_options() -> argparse.Namespace:
     parser.add_argument("--history", type=Path, required=True)
     parser.add_argument("--store", type=Path, required=True)
     parser.add_argument("--agent", type=int, required=True, help="the number of its own; 0 for none")
+    parser.add_argument("--blocking", action="store_true", help="use holdfast.sync instead of the asyncio client")
     parser.add_argument("--agents", type=int, required=True, help="how many the run has")
     return parser.parse_args()
 

@@ -7,6 +7,7 @@ import signal
 import time
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
+from enum import StrEnum
 from itertools import count
 from pathlib import Path
 from typing import Final
@@ -20,6 +21,15 @@ from .events import EventFile, Killed, now
 
 CONNECT_S: Final = 30.0
 _WORKER: Final = "tests.chaos.worker"
+
+
+class Kind(StrEnum):
+    """The way in which a client process reaches the service."""
+
+    ASYNCIO = "asyncio SDK"
+    BLOCKING = "blocking SDK"
+    AGENT = "agent"
+    FRONTS = "no SDK"
 
 
 @dataclass(frozen=True, slots=True)
@@ -55,8 +65,10 @@ class Workers:
         self._api_key = api_key
         self._fronts = fronts
         """The environment variables with the addresses of HTTP, gRPC and the Redis protocol."""
-        self._ways: list[tuple[str, int, str]] = []
-        """The URL of each slot, the number of its agent or 0, and its module."""
+        self._ways: list[tuple[Kind, str, int, str]] = []
+        """The kind and the URL of each slot, the number of its agent or 0, and its module."""
+        self.kinds: dict[str, Kind] = {}
+        """The kind of every process that was started, by the name that it has in the history."""
         self._seed = seed
         self._callers = callers
         self._numbers = count(1)
@@ -66,11 +78,13 @@ class Workers:
     def start(self, workers: int) -> None:
         """Start ``workers`` processes without an agent, one without the SDK, and two for each agent.
 
-        One of each agent's two processes falls back to the routers while its agent is down.
+        The last of the former uses ``holdfast.sync``. One of each agent's two processes falls back to the routers
+        while its agent is down.
         """
-        self._ways = [(self._url, 0, _WORKER)] * workers + [(self._url, 0, "tests.chaos.front_worker")]
+        self._ways = [(Kind.ASYNCIO, self._url, 0, _WORKER)] * (workers - 1)
+        self._ways += [(Kind.BLOCKING, self._url, 0, _WORKER), (Kind.FRONTS, self._url, 0, "tests.chaos.front_worker")]
         for agent in self.agents:
-            self._ways += [(url, agent.number, _WORKER) for url in (agent.url, f"{agent.url},{self._url}")]
+            self._ways += [(Kind.AGENT, url, agent.number, _WORKER) for url in (agent.url, f"{agent.url},{self._url}")]
         self.running = [self._spawn(*way) for way in self._ways]
         self._await(self.running)
 
@@ -85,7 +99,7 @@ class Workers:
         self.write(Killed(worker.name.removeprefix("worker "), now()))
 
     def start_family(self, agent: Agent) -> Family:
-        parent = self._spawn(agent.url, agent.number, "tests.chaos.forker")
+        parent = self._spawn(Kind.AGENT, agent.url, agent.number, "tests.chaos.forker")
         said = parent.await_listening(time.monotonic() + 2 * CONNECT_S)
         return Family(parent, said["held"], psutil.Process(said["child"]))
 
@@ -125,12 +139,14 @@ class Workers:
     def histories(self) -> list[Path]:
         return sorted(self.directory.glob("worker-*.jsonl"))
 
-    def _spawn(self, url: str, agent: int, module: str) -> ServerProcess:
+    def _spawn(self, kind: Kind, url: str, agent: int, module: str) -> ServerProcess:
         number = next(self._numbers)
+        self.kinds[str(number)] = kind
         history = self.directory / f"worker-{number}.jsonl"
         arguments = [module, "--number", str(number), "--seed", self._seed]
         arguments += ["--callers", str(self._callers), "--history", str(history), "--store", str(self.store)]
         arguments += ["--agent", str(agent), "--agents", str(len(self.agents))]
+        arguments += ["--blocking"] if kind in (Kind.BLOCKING, Kind.AGENT) else []
         environment = ["env", f"HOLDFAST_URL={url}", f"HOLDFAST_API_KEY={self._api_key}"]
         environment += [f"{name}={value}" for name, value in self._fronts.items()]
         log = self.directory / f"worker-{number}.log"
