@@ -68,4 +68,6 @@ async def test_leader_that_is_replaced_before_it_has_committed_an_entry_serves_n
     backup.cluster.isolate(backup.node.number)
     assert backup.read().piece.size == 0
     backup.replace_leader()
-    assert "no longer leads" in backup.read().refusal.message
+    refusal = backup.read().refusal
+    assert refusal is not None
+    assert "no longer leads" in refusal.message
