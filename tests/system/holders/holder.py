@@ -13,7 +13,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import NamedTuple
 
-from tests.support.processes import is_running
+from tests.cli.processes import gone
 
 from .ways import ROOT, Arguments, Trait, Way
 
@@ -113,7 +113,7 @@ class Holder(Timeline):
         def has_stopped() -> bool:
             self._note_exit()
             job = self.first("job")
-            return bool(self.first("stopped") or (job and self.first("lost") and not is_running(int(job.details[0]))))
+            return bool(self.first("stopped") or (job and self.first("lost") and gone(int(job.details[0]))))
 
         await wait_until(has_stopped, f"{self.label} to stop its work", timeout_s)
 

@@ -171,14 +171,15 @@ def test_command_survives_router_restart(name: str, tmp_path: Path) -> None:
     """The connection is down for less than the TTL, so the command is not affected."""
     with LocalCluster(shape=Shape(1, 1, 1)) as cluster:
         settings = {**os.environ, **cluster.environment}
-        ready = tmp_path / "ready"
-        script = f"touch {ready}; sleep 3; exit 5"
-        with started(["lock", name, "--ttl", "4s", "--", "sh", "-c", script], settings) as process:
+        ready, finish = tmp_path / "ready", tmp_path / "finish"
+        script = f"touch {ready}; until [ -e {finish} ]; do sleep 0.1; done; exit 5"
+        with started(["lock", name, "--ttl", "60s", "--", "sh", "-c", script], settings) as process:
             wait_until(ready.exists, "the command to run")
             cluster.router.kill()
-            time.sleep(0.5)
             cluster.restart_router()
+            finish.touch()
             assert process.wait(20) == 5
+        assert "free" in holdfast("get", name, environment=settings).stdout
 
 
 @pytest.mark.long

@@ -14,9 +14,9 @@ from pathlib import Path
 import pytest
 
 from holdfast.cluster import LocalCluster
+from tests.cli.processes import gone
 from tests.support.optional import needs
 from tests.support.polling import wait_until
-from tests.support.processes import is_running
 
 from .scenario import PATIENCE_S, Program, await_free, break_lock, state
 
@@ -79,7 +79,7 @@ def test_loss_stops_descendants_in_other_process_groups(cluster, wrapper):
         pid = int(program.said())
         break_lock(cluster, name)
         await_free(cluster, name)
-        assert not is_running(pid)
+        assert gone(pid)
         assert program.said() == "143"
 
 
@@ -150,7 +150,7 @@ def test_job_is_killed_with_its_supervisor(cluster, wrapper):
     with Program(job_of(f"killed-{len(wrapper)}", command), cluster) as program:
         pid = int(program.said())
         os.killpg(program.process.pid, signal.SIGKILL)
-        wait_until(lambda: not is_running(pid), "the job to end", PATIENCE_S)
+        wait_until(lambda: gone(pid), "the job to end", PATIENCE_S)
 
 
 @needs("curl")
@@ -183,7 +183,7 @@ def test_loss_stops_a_process_whose_main_thread_has_ended(cluster):
     with Program(job_of("threads", shlex.join([sys.executable, "-c", source]) + " & wait"), cluster) as program:
         pid = int(program.said())
         try:
-            wait_until(lambda: not is_running(pid), "the main thread to end", PATIENCE_S)
+            wait_until(lambda: gone(pid), "the main thread to end", PATIENCE_S)
             break_lock(cluster, "threads")
             assert [program.said(), program.said()] == ["143", "(the end)"]
         finally:
