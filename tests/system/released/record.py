@@ -26,6 +26,7 @@ from tests.shard.machine import steps as trace_steps
 from tests.shard.machine import traces
 from tests.shard.machine.lockstep import World
 
+LOGS = Path(__file__).with_name("logs")
 TRACES = 60
 CHANGES = 300
 EVERY = 16
@@ -59,6 +60,8 @@ def locks(seed: int, level: int) -> dict[str, Any]:
 
     coordinates = level >= 4 and seed % 4 != 0
     drawn = traces.coordinating_trace(Random(seed), 80) if coordinates else traces.trace(Random(seed), 60)
+    if level >= 5 and seed % 2:
+        drawn = [*traces.keys_trace(Random(seed), 60), trace_steps.Rise()]
     steps = [step for step in drawn if not isinstance(step, trace_steps.Swap | trace_steps.Export)]
     if level > 1 and not coordinates:
         steps.insert(seed % 10, trace_steps.Rise())
@@ -186,10 +189,14 @@ def meta(seed: int, level: int) -> dict[str, Any]:
     return {"genesis": encode(record), "log": log, "digests": digests, "last": machine.digest, **outcome(machine)}
 
 
+def write(logs: dict[str, list[dict[str, Any]]], path: str | Path) -> None:
+    with lzma.open(path, "wb") as file:
+        file.write(msgspec.msgpack.encode(logs))
+
+
 def main(level: int, path: str | Path | None = None) -> None:
     found = {"locks": [locks(seed, level) for seed in range(TRACES)], "meta": [meta(seed, level) for seed in range(3)]}
-    with lzma.open(path or Path(__file__).parent / "logs" / f"level-{level}.xz", "wb") as file:
-        file.write(msgspec.msgpack.encode(found))
+    write(found, path or LOGS / f"level-{level}.xz")
 
 
 if __name__ == "__main__":

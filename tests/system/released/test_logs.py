@@ -2,45 +2,97 @@
 
 from __future__ import annotations
 
-import lzma
 import os
 import subprocess
 import sys
+from collections.abc import Iterator
 from hashlib import sha256
 from pathlib import Path
-from typing import Any
+from typing import Any, get_args
 
-import msgspec
 import pytest
 
-from holdfast.protocol.frames import QuotaShare
-from holdfast.protocol.levels import COORDINATING, NEWEST, OLDEST
-from holdfast.protocol.messages import decode_meta
-from holdfast_shard.machine import Genesis, LockMachine, MetaMachine
+from holdfast.protocol.changes import Action, decode_change
+from holdfast.protocol.frames import FIRST_READ, Kind, Options, Status, decode_answer_list, decode_attributed
+from holdfast.protocol.levels import HARDENED, NEWEST, OLDEST
+from holdfast_shard.machine.base import parse_entry
+from holdfast_shard.machine.layout import Record, decode_arrangement
+from holdfast_shard.machine.move_records import ImportSlots, MovedRow, MoveStep, decode_move_step
+from holdfast_shard.machine.slot_moves import Move, MoveEnd, decode_move_record
 
-LOGS = Path(__file__).with_name("logs")
-RELEASED = range(OLDEST, COORDINATING + 1)
+from .record import LOGS
+from .replay import LIMITS, limits_set_to, machine_for, read
+
+RELEASED = range(OLDEST, HARDENED + 1)
 """The levels that a release has shipped. A later one may still change, so its logs are not kept."""
-
-
-def read(path: Path) -> dict[str, Any]:
-    with lzma.open(path) as file:
-        found: dict[str, Any] = msgspec.msgpack.decode(file.read(), strict=False)
-    return found
-
-
-def born(kind: str, genesis: Any) -> LockMachine | MetaMachine:
-    """Create a state machine at level 1, where every recorded log starts."""
-    if kind == "meta":
-        return MetaMachine(decode_meta(genesis), 1)
-    cluster, group, slots, quota_shares = genesis
-    return LockMachine(Genesis(cluster, group, tuple(slots), tuple(QuotaShare(*each) for each in quota_shares), 1))
+CASES = LOGS / "level-5-cases.xz"
+META_KINDS = {Kind.ANNOUNCE, Kind.CHANGE, Kind.REPORT, Kind.METER, Kind.ARRANGE, Kind.JOIN}
 
 
 @pytest.mark.parametrize("kind", ["locks", "meta"])
 @pytest.mark.parametrize("level", RELEASED)
 def test_recorded_logs_reproduce_recorded_digests(kind: str, level: int) -> None:
     replay(LOGS / f"level-{level}.xz", kind, level)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("kind", ["locks", "meta"])
+def test_recorded_cases_of_level_5_reproduce_recorded_digests(kind: str) -> None:
+    replay(CASES, kind, HARDENED)
+
+
+def test_limits_that_recorded_cases_lower_have_their_released_values() -> None:
+    assert {name: getattr(module, name) for name, module in LIMITS.items()} == {
+        "FREED_PER_ENTRY_MAX": 1_000,
+        "STEPS_PER_ENTRY_MAX": 1_000,
+        "MOVE_BYTES_MAX": 1_048_576,
+        "MOVE_ROWS_MAX": 4_000,
+        "MOVE_SLOT_ROWS_MAX": 10_000,
+        "REQUEST_IDS_MAX": 4_096,
+        "LEASES_PER_CLIENT_MAX": 1_000_000,
+        "CROWD_MAX": 32,
+    }
+
+
+@pytest.mark.long
+def test_every_operation_succeeds_in_a_recorded_log_of_level_5() -> None:
+    writes = {kind for kind in Kind if kind < FIRST_READ}
+    expected = {
+        "locks": {*(writes - META_KINDS), *get_args(MoveStep), *get_args(MovedRow)},
+        "meta": {*META_KINDS, Kind.MOVE, *get_args(Action), *get_args(Record), Move, MoveEnd},
+    }
+    logs = [read(LOGS / "level-5.xz"), read(CASES)]
+    for kind, operations in expected.items():
+        assert {each for file in logs for known in file[kind] for each in successes(kind, known)} == operations
+
+
+def successes(kind: str, known: dict[str, Any]) -> Iterator[object]:
+    """Yield the kind of each operation that succeeds at level 5, and the types of the records that it carries."""
+    machine = machine_for(kind, known)
+    with limits_set_to(known.get("limits", {})):
+        for index, term, payload in known["log"]:
+            answers = machine.apply(index, term, payload).answers
+            if machine.level < HARDENED or not answers:
+                continue
+            for request, encoded in zip(parse_entry(payload)[2], answers, strict=True):
+                for at, answered in enumerate(decode_answer_list(encoded)):
+                    batch = decode_attributed(request)[at].batch
+                    for position, status in enumerate(answered.statuses):
+                        if status == Status.OK:
+                            operation = Kind(batch.kinds[position])
+                            yield operation
+                            yield from map(type, records_in(kind, operation, batch.options.get(position)))
+
+
+def records_in(kind: str, operation: Kind, options: Options) -> list[object]:
+    if operation == Kind.CHANGE:
+        return [decode_change(options.change).action]
+    if operation == Kind.ARRANGE:
+        return list(decode_arrangement(options.change).records)
+    if operation != Kind.MOVE:
+        return []
+    step = decode_move_record(options.change) if kind == "meta" else decode_move_step(options.change)
+    return [step, *step.rows] if isinstance(step, ImportSlots) else [step]
 
 
 @pytest.mark.long
@@ -56,17 +108,21 @@ def test_logs_of_the_newest_level_have_the_same_digests_in_another_interpreter(t
 
 def replay(path: Path, kind: str, level: int) -> None:
     for number, known in enumerate(read(path)[kind]):
-        machine, restored = born(kind, known["genesis"]), born(kind, known["genesis"])
-        half = known["log"][len(known["log"]) // 2][0]
-        for index, term, payload in known["log"]:
-            machine.apply(index, term, payload)
-            if index > half:
-                restored.apply(index, term, payload)
-            elif index == half:
-                restored.restore(list(machine.export()))
-            digest = known["digests"].get(index, machine.digest)
-            assert machine.digest == digest, f"{kind} {number}: another digest by index {index}"
-        assert machine.level == level
-        assert (machine.digest, machine.rows_digest()) == (known["last"], known["rows"]), f"{kind} {number}"
-        assert (restored.digest, restored.rows_digest()) == (known["last"], known["rows"]), f"{kind} {number}, restored"
-        assert sha256(b"".join(machine.export())).digest() == known["snapshot"], f"{kind} {number}: another snapshot"
+        with limits_set_to(known.get("limits", {})):
+            compare(known, kind, level, f"{kind} {number} {known.get('test', '')}")
+
+
+def compare(known: dict[str, Any], kind: str, level: int, name: str) -> None:
+    machine, restored = machine_for(kind, known), machine_for(kind, known)
+    half = len(known["log"]) // 2
+    for at, (index, term, payload) in enumerate(known["log"]):
+        machine.apply(index, term, payload)
+        if at > half:
+            restored.apply(index, term, payload)
+        elif at == half:
+            restored.restore(list(machine.export()))
+        assert machine.digest == known["digests"].get(index, machine.digest), f"{name}: another digest by index {index}"
+    assert machine.level == level
+    assert (machine.digest, machine.rows_digest()) == (known["last"], known["rows"]), name
+    assert (restored.digest, restored.rows_digest()) == (known["last"], known["rows"]), f"{name}, restored"
+    assert sha256(b"".join(machine.export())).digest() == known["snapshot"], f"{name}: another snapshot"
