@@ -15,13 +15,13 @@ FIRST_RELEASE = "f5f1ff9"
 LEVEL_2 = "e762c5a"
 """The last commit whose newest level is 2."""
 RELEASE_0_4 = "b232105"
-_ROOT = Path(__file__).parents[3]
+ROOT = Path(__file__).parents[3]
 
 
 def check_out(revision: str, directory: Path) -> Path:
     """Extract the files of a revision into ``directory``. Skip the test if git does not have the revision."""
     require("git", partial(_why_unknown, revision))
-    archive = subprocess.run(["git", "archive", revision], cwd=_ROOT, capture_output=True, check=True).stdout
+    archive = subprocess.run(["git", "archive", revision], cwd=ROOT, capture_output=True, check=True).stdout
     with tarfile.open(fileobj=io.BytesIO(archive)) as tree:
         tree.extraction_filter = getattr(tarfile, "data_filter", None)  # Debian 12's Python 3.11.2 has no filters.
         tree.extractall(directory)
@@ -29,7 +29,7 @@ def check_out(revision: str, directory: Path) -> Path:
 
 
 def _why_unknown(revision: str) -> str:
-    found = subprocess.run(["git", "cat-file", "-e", revision], cwd=_ROOT, capture_output=True, check=False)
+    found = subprocess.run(["git", "cat-file", "-e", revision], cwd=ROOT, capture_output=True, check=False)
     return f"this checkout does not have the commit {revision}: clone it with its history" if found.returncode else ""
 
 

@@ -1,14 +1,14 @@
-"""Programs written for release 0.4.0 can still import its classes and functions from the modules that had them."""
+"""Programs written for a release can still import its classes and functions from the modules that had them."""
 
 from __future__ import annotations
 
 import subprocess
 import sys
 from importlib import import_module
-from pathlib import Path
 
-RECORDED = Path(__file__).with_name("names_0_4_0.txt")
-"""One line for each module of 0.4.0, with the public classes and functions that the module defined."""
+import pytest
+
+from .record_names import file_of
 
 REMOVED_INTERNALS = {
     "holdfast.agent.blocking.AgentConnection",
@@ -17,16 +17,19 @@ REMOVED_INTERNALS = {
     "holdfast_router.console.activity.Sample",
     "holdfast_router.http.application.Paths",
 }
-"""Undocumented names that only the packages themselves could use, and that their old modules no longer have."""
+"""Undocumented names of 0.4.0 that only its packages could use, and that their old modules no longer have."""
 
 
-def test_classes_and_functions_of_0_4_0_are_importable_from_their_old_modules():
+@pytest.mark.parametrize(
+    ("version", "removed"), [("0.4.0", REMOVED_INTERNALS), pytest.param("0.5.0", set(), marks=pytest.mark.long)]
+)
+def test_released_classes_and_functions_are_importable_from_their_old_modules(version, removed):
     missing = set()
-    for line in RECORDED.read_text().splitlines():
+    for line in file_of(version).read_text().splitlines():
         path, _, names = line.partition(":")
         module = import_module(path)
         missing |= {f"{path}.{name}" for name in names.split() if not hasattr(module, name)}
-    assert missing == REMOVED_INTERNALS
+    assert missing == removed
 
 
 def test_old_modules_are_attributes_of_the_package_without_their_own_import():
