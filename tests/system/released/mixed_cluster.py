@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import signal
 import subprocess
 import sys
@@ -17,9 +18,9 @@ from holdfast._transport.url import parse_url
 from holdfast.cluster.status import ClusterStatus, fetch_status
 from holdfast.protocol.layout import meta_replicas
 from tests.support.polling import wait_until
-from tests.support.ports import free_ports
+from tests.support.ports import free_addresses, free_ports
 
-from ..integration.running import HOLDFAST
+from ..integration.running import HOLDFAST, holdfast
 from .checkout import FIRST_RELEASE, LEVEL_2, check_out, environment_of
 
 WORKER = Path(__file__).with_name("worker.py")
@@ -49,6 +50,8 @@ class Servers:
         command = [HOLDFAST, "node", "form", "--nodes", addresses, "--out", str(self._data)]
         formed = json.loads(subprocess.run(command, env=release, check=True, capture_output=True).stdout)
         self.addresses = addresses
+        self.store = directory / "tokens"
+        self.store.mkdir()
         self._replica_count = meta_replicas(node_count) + 2 * 3
         self._routers = {"router-1": first, "router-2": second}
         self.workers: list[subprocess.Popen[str]] = []
@@ -107,6 +110,24 @@ class Servers:
         behind = any(group.commit > group.applied + 50 for group in groups)
         return len(groups) == self._replica_count and len(status.leaders()) == 3 and not behind
 
+    def run(self, *arguments: str, **settings: str) -> subprocess.CompletedProcess[str]:
+        """Run a command of the current release as the operator."""
+        return holdfast(*arguments, environment={**os.environ, **self.environment, **settings}, timeout_s=150)
+
+    def result_of(self, *arguments: str) -> Any:
+        done = self.run(*arguments, "--json")
+        assert done.returncode == 0, done.stderr
+        return json.loads(done.stdout)
+
+    def join(self, number: int) -> None:
+        """Add a node of the current release, and check that it gets this number."""
+        name, token = f"node-{number}", self.result_of("node", "token")["token"]
+        environment = {**os.environ, "HOLDFAST_NODE_JOIN_TOKEN": token}
+        self.start(name, environment, "--join", self.addresses, "--advertise", *free_addresses(1))
+        said = self.running[name].stdout
+        assert said is not None
+        assert json.loads(said.readline())["node"] == number
+
     def levels(self) -> set[int]:
         return {group.level for node in self.status().nodes for group in node.groups}
 
@@ -118,19 +139,60 @@ class Servers:
 
 
 class Worker:
-    def __init__(self, servers: Servers, release: Mapping[str, str]) -> None:
+    """A program that keeps some locks and cycles through others, with the SDK of the given release."""
+
+    def __init__(self, servers: Servers, release: Mapping[str, str], **settings: str) -> None:
         self._process = subprocess.Popen(
-            [sys.executable, str(WORKER)], env={**release, **servers.environment}, stdin=subprocess.PIPE,
-            stdout=subprocess.PIPE, text=True,
+            [sys.executable, WORKER, servers.store], env={**release, **servers.environment, **settings},
+            stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True,
         )  # fmt: skip
         servers.workers.append(self._process)
         assert self._process.stdout is not None
         assert self._process.stdout.readline() == "ready\n"
 
-    def end(self) -> dict[str, object]:
-        output, _ = self._process.communicate(timeout=30)
-        found: dict[str, object] = json.loads(output)
-        return found
+    def check(self) -> None:
+        """Assert that the program still gets locks, and has seen no error, lost lock or falling token."""
+        assert self._process.stdout is not None
+        print(file=self._process.stdin, flush=True)
+        assert json.loads(self._process.stdout.readline()) == {"errors": [], "lost": [], "falls": []}
+
+    def end(self) -> None:
+        self.check()
+        self._process.communicate(timeout=30)
+        assert self._process.returncode == 0
+
+
+class Agent:
+    """An agent on a machine whose installed release can be exchanged."""
+
+    def __init__(self, servers: Servers, directory: Path, tree: Path) -> None:
+        self._installed, self._log = directory / "installed", directory / "agent.log"
+        self._installed.symlink_to(tree)
+        self.url = f"holdfast+unix://{directory / 'agent.sock'}"
+        command = [HOLDFAST, "agent", "--listen", directory / "agent.sock"]
+        with self._log.open("w") as log:
+            environment = environment_of(self._installed) | servers.environment
+            self._process = subprocess.Popen(command, env=environment, stderr=log, text=True)
+        servers.workers.append(self._process)
+        self._starts = 0
+        self._await_start()
+
+    def reload(self, tree: Path) -> None:
+        """Install the release in ``tree``, and make the agent run it."""
+        self._installed.unlink()
+        self._installed.symlink_to(tree)
+        self._process.send_signal(signal.SIGHUP)
+        self._await_start()
+
+    def _await_start(self) -> None:
+        def is_over() -> bool:
+            said = self._log.read_text()
+            assert self._process.poll() is None, said
+            assert '"level": "error"' not in said, said
+            return said.count('"the agent listens"') > self._starts
+
+        wait_until(is_over, "the agent to listen", 60)
+        self._starts += 1
 
 
 @pytest.fixture

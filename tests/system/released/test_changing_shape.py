@@ -1,17 +1,14 @@
 """A cluster that an earlier release formed is upgraded and then changes its shape, while that release's SDK uses it."""
 
-import json
 import os
-import subprocess
 from contextlib import closing
 
 import pytest
 
 from tests.support.polling import wait_until
-from tests.support.ports import free_addresses
 
 from .checkout import FIRST_RELEASE, RELEASE_0_4, check_out, environment_of
-from .mixed_cluster import HOLDFAST, Servers, Worker
+from .mixed_cluster import Servers, Worker
 
 TODAY = dict(os.environ)
 NODES = [f"node-{number}" for number in range(1, 6)]
@@ -22,15 +19,6 @@ NODES = [f"node-{number}" for number in range(1, 6)]
 @pytest.mark.parametrize("revision", [RELEASE_0_4, pytest.param(FIRST_RELEASE, marks=pytest.mark.soak)])
 def test_upgraded_cluster_evens_out_its_replicas_and_changes_its_nodes(tmp_path, revision):
     before = environment_of(check_out(revision, tmp_path / "released"))
-
-    def run(*arguments):
-        environment = TODAY | servers.environment
-        return subprocess.run([HOLDFAST, *arguments], env=environment, capture_output=True, text=True, check=False)
-
-    def result_of(*arguments):
-        done = run(*arguments, "--json")
-        assert done.returncode == 0, done.stderr
-        return json.loads(done.stdout)
 
     def voters(state):
         return [group["voters"] for group in state["groups"][1:]]
@@ -47,21 +35,17 @@ def test_upgraded_cluster_evens_out_its_replicas_and_changes_its_nodes(tmp_path,
         servers.stop("router-1")
 
         for change in (["node", "token"], ["node", "remove", "1", "--yes"]):
-            refused = run(*change)
+            refused = servers.run(*change)
             assert (refused.returncode, "holdfast upgrade" in refused.stderr) == (1, True), refused.stderr
-        assert voters(result_of("cluster", "show")) == [[1, 2, 3], [2, 3, 4]]
+        assert voters(servers.result_of("cluster", "show")) == [[1, 2, 3], [2, 3, 4]]
         servers.replace("node-2", before)
         servers.replace("node-2", TODAY)
 
-        run("upgrade", "--yes").check_returncode()
-        assert any(5 in each for each in voters(result_of("cluster", "wait")))
-        joining = TODAY | {"HOLDFAST_NODE_JOIN_TOKEN": result_of("node", "token")["token"]}
-        servers.start("node-6", joining, "--join", servers.addresses, "--advertise", *free_addresses(1))
-        assert json.loads(servers.running["node-6"].stdout.readline())["node"] == 6
-        result_of("cluster", "set", "--replicas", "5", "--yes", "--no-wait")
-        assert voters(result_of("node", "remove", "1", "--yes")) == [[2, 3, 4, 5, 6]] * 2
+        servers.run("upgrade", "--yes").check_returncode()
+        assert any(5 in each for each in voters(servers.result_of("cluster", "wait")))
+        servers.join(6)
+        servers.result_of("cluster", "set", "--replicas", "5", "--yes", "--no-wait")
+        assert voters(servers.result_of("node", "remove", "1", "--yes")) == [[2, 3, 4, 5, 6]] * 2
         assert servers.running["node-1"].wait(60) == 3
 
-        told = worker.end()
-        assert (told["errors"], told["lost"], told["falls"]) == ([], False, 0)
-        assert told["cycles"]
+        worker.end()

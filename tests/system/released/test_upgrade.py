@@ -1,56 +1,106 @@
-"""Servers and SDKs of earlier releases work with current ones, as in a rolling upgrade
-(``docs/operations/upgrading.md``)."""
+"""An operator follows ``docs/operations/upgrading.md`` while programs of both releases use the cluster."""
 
 from __future__ import annotations
 
 import os
-import subprocess
+import sys
+import tempfile
+from contextlib import closing
+from pathlib import Path
 
 import pytest
 
 from holdfast.protocol.levels import NEWEST
 from tests.support.polling import wait_until
 
-from ..integration.running import HOLDFAST
-from .mixed_cluster import Release, Servers, Worker, earlier, servers
+from .checkout import FIRST_RELEASE, LEVEL_2, RELEASE_0_4, ROOT, check_out, environment_of
+from .mixed_cluster import Agent, Servers, Worker
 
-__all__ = ["earlier", "servers"]  # fixtures
+TODAY = dict(os.environ)
+LEVELS = {FIRST_RELEASE: 1, LEVEL_2: 2, RELEASE_0_4: 4}
+OLD_ROUTER_SAYS = {
+    FIRST_RELEASE: "this router runs an older release",
+    LEVEL_2: "does not know level 2",
+    RELEASE_0_4: "does not know level 4",
+}
+SERVERS = ("node-1", "node-2", "node-3", "router-1", "router-2")
 
-pytestmark = pytest.mark.long
+
+@pytest.fixture
+def short_path():
+    """Return a directory for a socket, whose path has at most 107 bytes. pytest's own folders can exceed that."""
+    with tempfile.TemporaryDirectory() as folder:
+        yield Path(folder)
 
 
-@pytest.mark.timeout(170)
-def test_rolling_upgrade_causes_no_client_errors(servers: Servers, earlier: Release) -> None:
-    today, before = dict(os.environ), earlier.environment
-    nodes = ("node-1", "node-2", "node-3")
-    for name in (*nodes, "router-1", "router-2"):
-        servers.start(name, before)
-    wait_until(servers.is_well, "the earlier release serves", 30)
-    workers = [Worker(servers, release) for release in (before, today)]
-    servers.replace("node-1", today)
-    servers.replace("node-2", today)
-    # And back again, as long as the cluster was not upgraded.
-    servers.replace("node-1", before)
-    for name in ("node-3", "node-1", "router-1"):
-        servers.replace(name, today)
-    upgrade = [HOLDFAST, "upgrade", "--yes"]
-    environment = {**today, **servers.environment}
-    old_router = "this router runs an older release" if earlier.level == 1 else "does not know level 2"
-    for router, why in (("router-1", f"does not know level {NEWEST}"), ("router-2", old_router)):
-        environment["HOLDFAST_URL"] = servers.url_of(router)
-        early = subprocess.run(upgrade, env=environment, capture_output=True, text=True, check=False, timeout=30)
-        assert early.returncode == 1
-        assert "router" in early.stderr
-        assert why in early.stderr
-    servers.replace("router-2", today)
-    done = subprocess.run(upgrade, env=environment, capture_output=True, text=True, check=True, timeout=30)
-    assert done.stdout == f"the cluster is at level {NEWEST}, it was at {earlier.level}\n"
-    wait_until(servers.is_well, "the upgraded cluster serves", 30)
-    # Followers learn with the next heartbeat what was committed.
-    wait_until(lambda: servers.levels() == {NEWEST}, "every replica is at the new level", 5)
-    for worker in workers:
-        told = worker.end()
-        assert (told["errors"], told["lost"], told["falls"]) == ([], False, 0)
-    servers.stop("node-3")
-    servers.start("node-3", before)
-    assert servers.running["node-3"].wait(20) == 3, "the earlier release refuses the directory"
+@pytest.mark.long
+@pytest.mark.timeout(600)
+@pytest.mark.parametrize(
+    ("revision", "rolled_back"),
+    [
+        pytest.param(RELEASE_0_4, SERVERS[:1], id=f"{RELEASE_0_4}-one-node"),
+        *(pytest.param(revision, SERVERS, id=f"{revision}-all", marks=pytest.mark.soak) for revision in LEVELS),
+    ],
+)
+def test_upgrade_rollback_and_growth_do_not_disturb_callers(tmp_path, short_path, revision, rolled_back):
+    tree = check_out(revision, tmp_path / "released")
+    before = environment_of(tree)
+
+    def check_callers():
+        for worker in workers:
+            worker.check()
+
+    def install(release, names):
+        for name in names:
+            servers.replace(name, release)
+            wait_until(lambda: servers.run("status").returncode == 0, f"'holdfast status' to pass after {name}", 60)
+        check_callers()
+
+    def reload_agents(installed):
+        for agent in agents:
+            agent.reload(installed)
+            check_callers()
+
+    with closing(Servers(tmp_path, before)) as servers:
+        for name in SERVERS:
+            servers.start(name, before)
+        wait_until(servers.is_well, "the earlier release to serve", 60)
+        has_agent = revision == RELEASE_0_4 and sys.platform == "linux"
+        agents = [Agent(servers, short_path, tree)] if has_agent else []
+        urls = [servers.environment["HOLDFAST_URL"], *(agent.url for agent in agents)]
+        workers = [Worker(servers, release, HOLDFAST_URL=url) for url in urls for release in (before, TODAY)]
+
+        install(TODAY, rolled_back)
+        reload_agents(ROOT)
+        reload_agents(tree)
+        install(before, reversed(rolled_back))
+
+        install(TODAY, SERVERS[:4])
+        assert_upgrade_is_refused(servers, "router-1", f"does not know level {NEWEST}")
+        assert_upgrade_is_refused(servers, "router-2", OLD_ROUTER_SAYS[revision])
+        install(TODAY, SERVERS[4:])
+        reload_agents(ROOT)
+        assert servers.levels() == {LEVELS[revision]}
+
+        done = servers.run("upgrade", "--yes")
+        assert done.stdout == f"the cluster is at level {NEWEST}, it was at {LEVELS[revision]}\n", done.stderr
+        wait_until(lambda: servers.levels() == {NEWEST}, "every replica to reach the new level")
+        check_callers()
+
+        assert servers.result_of("backup", str(tmp_path / "backup"))["level"] == NEWEST
+        servers.result_of("cluster", "wait")
+        servers.join(4)
+        groups = servers.result_of("cluster", "set", "--groups", "3", "--yes")["groups"]
+        assert [group["slots"] // 1365 for group in groups[1:]] == [1, 1, 1]
+        assert any(4 in group["voters"] for group in groups)
+        for worker in workers:
+            worker.end()
+
+        servers.stop("node-3")
+        servers.start("node-3", before)
+        assert servers.running["node-3"].wait(60) == 3, "the earlier release must refuse the directory"
+
+
+def assert_upgrade_is_refused(servers, router, reason):
+    refused = servers.run("upgrade", "--yes", HOLDFAST_URL=servers.url_of(router))
+    assert (refused.returncode, reason in refused.stderr) == (1, True), refused.stderr
