@@ -51,8 +51,8 @@ BENCHMARKS = {
         require_peers,
     ),
     "processes": Benchmark(
-        9,
-        "loadtests.compare --only-alone --peers holdfast redis etcd zookeeper --work-ms 0 --seconds 1",
+        8,
+        "loadtests.compare --only-alone --peers holdfast redis etcd zookeeper --work-ms 0 --seconds 1 --warm-up 0.5",
         require_peers,
     ),
     "resp": Benchmark(1, "loadtests.compare.resp_cost --repetitions 3"),
@@ -72,7 +72,7 @@ BENCHMARKS = {
     "outage": Benchmark(0.6, "loadtests.outage --seconds 10"),
     "overload": Benchmark(1.5, "loadtests.tenants.overload --rounds 1 --seconds 20 --peak-seconds 3"),
     "tenants": Benchmark(2, "loadtests.tenants --seconds 6"),
-    "rates": Benchmark(0.7, "loadtests.tenants.rates --window 6"),
+    "rates": Benchmark(1.1, "loadtests.tenants.rates --window 10"),
     "telemetry": Benchmark(
         2, f"loadtests.pairs {BUILD} {BUILD} --telemetry 0.01 --concurrency 1 64 --turn 0.05 --pairs 50 --rounds 5"
     ),
@@ -82,7 +82,7 @@ BENCHMARKS = {
     "leader": Benchmark(0.5, "loadtests.recipes leader --terminations 10 --kills 2"),
     "two-holders": Benchmark(5, "tests.chaos.redis_failover --rounds 50"),
     "kills": Benchmark(
-        6,
+        8,
         "loadtests.elastic kill-controller kill-source kill-target kill-move-controller kill-move-source "
         f"kill-move-target --seconds 5 {RELEASED_SDKS}",
         unpack_releases,

@@ -2,8 +2,8 @@
 
 Run ``python -m loadtests.tenants.rates [--window 30]``. SDK clients send more than the limit to all three routers. The
 command prints one JSON object with the rates of completed and admitted operations in five windows: Redis is running, is
-killed halfway through, is down, is restarted empty halfway through, and is running again. It also prints them as a
-table to standard error.
+killed halfway through, is down, is restarted empty halfway through, and is running again. Releases are charged against
+the limit, but do not count as admitted. A table of the completed operations goes to standard error.
 """
 
 from __future__ import annotations
@@ -180,11 +180,11 @@ async def run(processes: Processes, window_s: float) -> dict[str, object]:
 
 
 def rate_table(found: dict[str, Any]) -> Table:
-    title = f"Rates as multiples of a limit of {RATE:,} per second; {sum(found['errors'].values())} calls failed"
+    title = f"A limit of {RATE:,} operations per second; {sum(found['errors'].values())} calls failed"
     table = table_of(title, ["Redis"])
-    numbers(table, ("completed operations", "admitted by the routers"))
+    numbers(table, [f"completed operations in {found['window_s']:g} s, as a multiple of the limit"])
     for key, text in WINDOWS.items():
-        table.add_row(text, f"{found[key]['of_quota']:.3f}", f"{found[key]['admitted_of_quota']:.3f}")
+        table.add_row(text, f"{found[key]['of_quota']:.3f}")
     return table
 
 
