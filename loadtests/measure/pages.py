@@ -46,7 +46,13 @@ def setup_text(results: Results) -> str:
         ["memory", f"{machine.memory_gib:g} GiB"],
         ["software", f"{machine.system}, Python {machine.python}"],
     ]
-    return Recorded("", 2, ["part", "description"], rows).markdown()
+    table = Recorded("", 2, ["part", "description"], rows).markdown()
+    if results.benchmarks.keys() >= BENCHMARKS.keys():
+        return f"{table}\n\nAll benchmarks ran with this source on this machine."
+    return (
+        f"{table}\n\nOnly the benchmarks under [Commands](#commands) ran with this source on this machine. The other "
+        "results name their own\nrelease and machine. Do not compare results of different releases or machines."
+    )
 
 
 def capacity_text(table: Callable[[list[capacity.Point]], str]) -> Callable[[Results], str]:
@@ -61,7 +67,6 @@ def commands_text(results: Results) -> str:
 DERIVED: dict[str, tuple[Collection[str], Callable[[Results], str]]] = {
     "setup": ((), setup_text),
     "commands": ((), commands_text),
-    "all": (BENCHMARKS, lambda _: "All tables on this page were measured with this source on this machine."),
     "fleet": ([capacity.BENCHMARK], capacity_text(capacity.fleet_table)),
     "costs": ([capacity.BENCHMARK], capacity_text(capacity.cost_table)),
     "cores": ([capacity.BENCHMARK], capacity_text(capacity.core_table)),

@@ -129,11 +129,11 @@ class Method(NamedTuple):
 
 METHODS = (
     Method("PostgreSQL: SELECT, DELETE", select_then_delete),
-    Method("claim_any, `orders/`", claim_offers, "orders/"),
+    Method('claim_any, "orders/"', claim_offers, "orders/"),
     Method("PostgreSQL: DELETE RETURNING", delete_returning),
-    Method("claim_any, `{orders}/`", claim_offers, "{orders}/"),
-    Method("claim_any, `orders/`, done(wait=False)", claim_and_go_on, "orders/"),
-    Method("claim_any, `{orders}/`, done(wait=False)", claim_and_go_on, "{orders}/"),
+    Method('claim_any, "{orders}/"', claim_offers, "{orders}/"),
+    Method('claim_any, "orders/", done(wait=False)', claim_and_go_on, "orders/"),
+    Method('claim_any, "{orders}/", done(wait=False)', claim_and_go_on, "{orders}/"),
     Method(f"try_any, {NAMES_PER_TRY} names", try_names, "orders/"),
 )
 

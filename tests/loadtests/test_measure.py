@@ -43,6 +43,17 @@ def test_block_is_generated_only_if_its_benchmark_has_a_result() -> None:
     )
 
 
+def test_page_says_whether_all_benchmarks_have_one_setup() -> None:
+    results, page = (
+        Results(SETUP, dict.fromkeys(BENCHMARKS, Result("", 0, []))),
+        "<!-- results: setup -->\n<!-- end -->",
+    )
+    page = pages.page_with(page, results)
+    assert "All benchmarks ran" in page
+    del results.benchmarks["tree"]
+    assert "All benchmarks ran" not in pages.page_with(page, results)
+
+
 def test_page_says_that_a_run_has_failed_a_check() -> None:
     results = Results(SETUP, {"tree": Result("command", 1, [RATES])})
     assert "failed one of" in pages.page_with("<!-- results: tree -->\n<!-- end -->", results)

@@ -33,7 +33,7 @@ def test_unfinished_work_is_reported_only_for_the_claim_method_that_left_it(
     )
     report = claims.measure(cluster, orders=12, workers=4, processes=[2], repetitions=1)
     assert report.tables[0].row_count == len(claims.METHODS)
-    assert {line.partition(": ")[0] for line in report.broken} == {"claim_any, `{orders}/`"}
+    assert {line.partition(": ")[0] for line in report.broken} == {'claim_any, "{orders}/"'}
 
 
 @pytest.mark.long
