@@ -8,7 +8,7 @@ import typer
 from msgspec.structs import asdict
 
 from holdfast.admin import Admin
-from holdfast.protocol.administration import KeyInfo, KeyMade, KeyUsage, TenantInfo
+from holdfast.protocol.administration import KeyInfo, KeyUsage, TenantInfo
 from holdfast.protocol.errors import Conflict, OutcomeUnknown, Overloaded, Throttled, Unavailable
 from holdfast.protocol.redact import quoted
 from holdfast.protocol.tenants import DEFAULT_PLAN, PLANS, KeyRole, Quotas
@@ -140,17 +140,15 @@ def create_key(
     as_json: Json = False,
 ) -> int:
     """Create an API key. The key is shown only once; the cluster stores only a salted hash."""
-
-    async def create(admin: Admin) -> tuple[str, KeyMade]:
-        # The default depends on the key in the environment, which may be the operator's, so the message names it.
-        owner_id = owner or (await admin.tenant()).id
-        return owner_id, await admin.create_key(owner, name=name, role=role, prefix=prefix)
-
-    owner_id, made = ask(create)
+    if not owner and not as_json:
+        # The default depends on the key in the environment, which may be the operator's, so the message names it. This
+        # is a separate call: if both were repeated together, the first would use up the rate that the second waits for.
+        owner = ask(lambda admin: admin.tenant()).id
+    made = ask(lambda admin: admin.create_key(owner, name=name, role=role, prefix=prefix))
     if as_json:
         print_json(made)
     else:
-        _print_new_key(made.api_key, f"key {made.key.id} for tenant {owner_id}")
+        _print_new_key(made.api_key, f"key {made.key.id} for tenant {owner}")
     return Exit.OK
 
 

@@ -17,7 +17,7 @@ import holdfast
 import holdfast.admin
 from holdfast.cli.program import run_program
 from holdfast.cluster import LocalCluster
-from holdfast.errors import Conflict, Forbidden, HoldfastError, InvalidArgument, NotFound, Unauthenticated
+from holdfast.errors import Conflict, Forbidden, HoldfastError, InvalidArgument, NotFound, Throttled, Unauthenticated
 from holdfast.protocol.errors import Code
 from holdfast.protocol.frames import encode
 from holdfast.protocol.limits import PROTOCOL_VERSION
@@ -294,6 +294,27 @@ def test_key_create_names_the_tenant_that_it_has_chosen(
         said = capsys.readouterr()
         assert f" for tenant {tenant}; save the API key" in said.err
         assert run_program(["key", "revoke", said.out.strip()]) == 0
+
+
+@pytest.mark.long
+def test_key_create_succeeds_when_the_rate_admits_one_request_at_a_time(
+    cluster: LocalCluster, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    async def key_without_burst() -> str:
+        async with holdfast.admin.connect(cluster.url, cluster.operator_key) as operator:
+            made = await operator.create_tenant("hasty", rate=100)
+        async with holdfast.admin.connect(cluster.url, made.api_key) as admin, asyncio.timeout(20):
+            with contextlib.suppress(Throttled):
+                while True:
+                    await admin.tenant()
+        return made.api_key
+
+    monkeypatch.setenv("HOLDFAST_URL", cluster.url)
+    monkeypatch.setenv("HOLDFAST_API_KEY", asyncio.run(key_without_burst()))
+    monkeypatch.setenv("HOLDFAST_OPERATOR_KEY", "")
+    for _ in range(3):
+        assert run_program(["key", "create", "late"]) == 0
+        assert " for tenant hasty;" in capsys.readouterr().err
 
 
 def test_admin_commands_work_end_to_end(
