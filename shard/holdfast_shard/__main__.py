@@ -223,7 +223,7 @@ async def _serve(options: argparse.Namespace, telemetry: contextlib.AsyncExitSta
     except (OSError, UnicodeError) as error:
         await node.close()
         raise cannot_listen(where, error) from None
-    settle_collector()
+    settle_collector(has_large_state=True)
     node.heed_signals()
     expiry = asyncio.create_task(warn_of_expiry([tls], log))
     print(json.dumps(listening_line(node) | ports), flush=True)

@@ -69,7 +69,41 @@ async def main():
 asyncio.run(main())
 """
 
+TURNOVER = """
+import asyncio
+import gc
+from holdfast.servers import process
+
+
+async def main():
+    rows = [[number] for number in range(2 * process.UNFROZEN_MAX)]
+    process.TURNOVER_CHECK_S = 0.01
+    process.settle_collector(has_large_state=True)
+    for _ in range(2):
+        runs = gc.get_stats()
+        for number in range(len(rows)):
+            rows[number] = [number]
+        assert gc.get_stats() == runs and len(gc.get_objects()) >= len(rows), "the collector misses the new rows"
+        async with asyncio.timeout(20):
+            while len(gc.get_objects()) > process.UNFROZEN_MAX:
+                await asyncio.sleep(0.01)
+    runs = gc.get_stats()
+    await asyncio.sleep(5 * process.TURNOVER_CHECK_S)
+    assert gc.get_stats() == runs, "a state that does not change is left alone"
+
+
+asyncio.run(main())
+"""
+
+
+def run(program: str) -> None:
+    done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, timeout=50, check=False)
+    assert done.returncode == 0, done.stderr
+
+
+def test_objects_that_replace_frozen_ones_are_frozen_too() -> None:
+    run(TURNOVER)
+
 
 def test_long_lived_objects_are_frozen_by_the_garbage_collector_but_can_still_be_freed() -> None:
-    done = subprocess.run([sys.executable, "-c", PROGRAM], capture_output=True, text=True, timeout=50, check=False)
-    assert done.returncode == 0, done.stderr
+    run(PROGRAM)

@@ -28,6 +28,10 @@ GROWTH_BLOCKS: Final = 100_000
 It corresponds to about 20,000 held locks, which take the collector about 10 ms to scan.
 """
 
+UNFROZEN_MAX: Final = 50_000
+"""The number of objects above which they are frozen although the heap has not grown. A held lock has three."""
+TURNOVER_CHECK_S: Final = 0.5
+
 
 class _Growth:
     """A garbage collector callback that freezes all live objects whenever the heap has grown by ``GROWTH_BLOCKS``.
@@ -53,6 +57,17 @@ class _Growth:
             self._loop.call_soon_threadsafe(self._keep)
         elif blocks < self._blocks:
             self._blocks = blocks
+
+    def watch_turnover(self) -> None:
+        """Freeze the objects that have replaced frozen ones, now and at regular intervals.
+
+        The collector runs only when allocations exceed deallocations. While locks are released as fast as they are
+        acquired, it does not run at all, and its next run would scan every lock that was acquired meanwhile.
+        """
+        # Count in one call, because another thread cannot finish building a tuple while such a list refers to it.
+        if sum(map(len, map(gc.get_objects, range(len(THRESHOLDS))))) > UNFROZEN_MAX:
+            self._keep()
+        self._loop.call_later(TURNOVER_CHECK_S, self.watch_turnover)
 
     def _keep(self) -> None:
         # Collect first, because garbage that is frozen is never freed.
@@ -86,15 +101,19 @@ def freezing_new_objects() -> Iterator[None]:
         gc.freeze()
 
 
-def settle_collector() -> None:
+def settle_collector(*, has_large_state: bool = False) -> None:
     """Freeze the objects created during startup, and make later collections short and rare.
 
-    Call this on the event loop once the server is running.
+    Call this on the event loop once the server is running. ``has_large_state`` also keeps the pauses short while the
+    state is replaced without growing. It does not suit a server whose objects are mostly connections, which would leak.
     """
     gc.collect()
     gc.freeze()
     gc.set_threshold(*THRESHOLDS)
-    gc.callbacks.append(_Growth(asyncio.get_running_loop()))
+    growth = _Growth(asyncio.get_running_loop())
+    gc.callbacks.append(growth)
+    if has_large_state:
+        growth.watch_turnover()
 
 
 OTHER_FILES: Final = 1_000
