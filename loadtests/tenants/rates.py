@@ -2,8 +2,8 @@
 
 Run ``python -m loadtests.tenants.rates [--window 30]``. SDK clients send more than the limit to all three routers. The
 command prints one JSON object with the rates of completed and admitted operations in five windows: Redis is running, is
-killed halfway through, is down, is restarted empty halfway through, and is running again. Releases are charged against
-the limit, but do not count as admitted. A table of the completed operations goes to standard error.
+killed halfway through, is down, is restarted empty halfway through, and is running again. It also prints them as a
+table to standard error.
 """
 
 from __future__ import annotations
@@ -133,7 +133,8 @@ async def _admitted(clients: list[holdfast.Client]) -> int:
 
 
 async def _window(load: Load, routers: list[holdfast.Client], seconds: float) -> dict[str, float]:
-    done, admitted, began = load.done, await _admitted(routers), time.monotonic()
+    # Both ends read the counters in the same order, because the routers take a while to respond.
+    admitted, done, began = await _admitted(routers), load.done, time.monotonic()
     await asyncio.sleep(seconds)
     admitted_then, done_then, took = await _admitted(routers), load.done, time.monotonic() - began
     return {
@@ -180,11 +181,11 @@ async def run(processes: Processes, window_s: float) -> dict[str, object]:
 
 
 def rate_table(found: dict[str, Any]) -> Table:
-    title = f"A limit of {RATE:,} operations per second; {sum(found['errors'].values())} calls failed"
+    title = f"Rates as multiples of a limit of {RATE:,} per second; {sum(found['errors'].values())} calls failed"
     table = table_of(title, ["Redis"])
-    numbers(table, [f"completed operations in {found['window_s']:g} s, as a multiple of the limit"])
+    numbers(table, ("completed operations", "admitted by the routers"))
     for key, text in WINDOWS.items():
-        table.add_row(text, f"{found[key]['of_quota']:.3f}")
+        table.add_row(text, f"{found[key]['of_quota']:.3f}", f"{found[key]['admitted_of_quota']:.3f}")
     return table
 
 
