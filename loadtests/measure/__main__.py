@@ -16,7 +16,7 @@ from loadtests.harness.workers import RunFailed
 
 from . import pages
 from .benchmarks import BENCHMARKS
-from .results import FILE, ROOT, Setup
+from .results import FILE, ROOT, Results, Setup
 from .runner import results_for, run_all, unmeasured
 
 LOGS = ROOT / "load-reports" / "measure"
@@ -54,7 +54,7 @@ def measure(options: argparse.Namespace) -> list[str]:
     try:
         return run_all({name: BENCHMARKS[name] for name in names}, results, FILE, LOGS, options.busy)
     finally:
-        pages.main()
+        pages.update(Results.load())
 
 
 def main(words: Sequence[str] | None = None) -> None:

@@ -56,7 +56,7 @@ def setup_text(results: Results) -> str:
 
 
 def capacity_text(table: Callable[[list[capacity.Point]], str]) -> Callable[[Results], str]:
-    return lambda results: f"{table(capacity.saved_points(results))}\n\n*{results.setup.label}*"
+    return lambda results: f"{table(capacity.points_of(results))}\n\n*{results.setup.label}*"
 
 
 def commands_text(results: Results) -> str:
@@ -109,15 +109,14 @@ def outdated(results: Results) -> list[Path]:
     return found
 
 
-def main() -> None:
-    results = Results.load()
+def update(results: Results) -> None:
     for path in outdated(results):
         if path == CHART:
             path.write_text(svg(results.benchmarks[CHARTED].table(BEST), results.setup.label) + chart_stamp(results))
         else:
             path.write_text(page_with(path.read_text(), results))
-        print(f"updated {path.relative_to(ROOT)}")
+        print(f"updated {path}")
 
 
 if __name__ == "__main__":
-    main()
+    update(Results.load())

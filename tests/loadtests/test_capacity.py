@@ -15,6 +15,8 @@ from holdfast.bench.report import CpuPerCycle, Machine
 from holdfast.bench.work import Work
 from loadtests import capacity
 from loadtests.capacity import Cost, Costs, Plan, Point
+from loadtests.capacity import __main__ as command
+from loadtests.measure import pages
 from loadtests.measure.results import ROOT
 
 COSTS = Costs(Cost(7, 70), Cost(0.6, 140), Cost(6, 750))
@@ -77,7 +79,23 @@ def test_model_is_fitted_to_the_medians_of_one_client_process(tmp_path: Path) ->
     bench = tmp_path / "bench.json"
     reports = [report(4, 100.0), report(4, 3000.0), report(4, 1100.0), report(64, 50.0), report(64, 1.0, processes=2)]
     bench.write_bytes(msgspec.json.encode(reports))
-    assert capacity.bench_points(bench) == [Point(1.0, 10.0, 5.0, 1100.0), Point(16.0, 10.0, 5.0, 50.0)]
+    assert capacity.points_of(capacity.bench_results(bench)) == [
+        Point(1.0, 10.0, 5.0, 1100.0),
+        Point(16.0, 10.0, 5.0, 50.0),
+    ]
+
+
+def test_keep_makes_the_results_of_bench_the_default_and_updates_the_page(tmp_path, monkeypatch, capsys) -> None:
+    bench, page = tmp_path / "bench.json", tmp_path / "page.md"
+    bench.write_bytes(msgspec.json.encode([report(4, 1100.0), report(64, 50.0)]))
+    page.write_text("<!-- results: costs -->\nold\n<!-- end -->\n")
+    monkeypatch.setattr(command, "FILE", tmp_path / "results.json")
+    monkeypatch.setattr(pages, "PAGES", [page])
+    command.main(["--bench", str(bench), "--keep"])
+    kept = capsys.readouterr().out
+    command.main([])
+    assert kept.startswith(capsys.readouterr().out)
+    assert "commit abc, 2 cores of a processor" in page.read_text()
 
 
 def test_leader_of_a_group_has_a_third_of_the_cost_of_three_nodes() -> None:
@@ -87,7 +105,7 @@ def test_leader_of_a_group_has_a_third_of_the_cost_of_three_nodes() -> None:
 @pytest.mark.parametrize("words", ["--operations-per-s 0", "--busy 2", "--bench /nowhere"])
 def test_invalid_capacity_option_exits_with_an_error(words: str) -> None:
     with pytest.raises(SystemExit) as ended:
-        capacity.main(words.split())
+        command.main(words.split())
     assert ended.value.code not in (0, None)
 
 
@@ -95,7 +113,7 @@ def test_bench_results_with_one_concurrency_level_are_rejected(tmp_path: Path) -
     path = tmp_path / "bench.json"
     path.write_bytes(msgspec.json.encode([report(4, 100.0)]))
     with pytest.raises(SystemExit, match="at least 2 concurrency levels"):
-        capacity.main(["--bench", str(path)])
+        command.main(["--bench", str(path)])
 
 
 def test_first_command_on_the_capacity_page_runs() -> None:
@@ -104,7 +122,7 @@ def test_first_command_on_the_capacity_page_runs() -> None:
         for line in (ROOT / "docs/operations/capacity.md").read_text().splitlines()
         if line.startswith(".venv/bin/python -m")
     )
-    command = [sys.executable, *shlex.split(line)[1:]]
-    done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=50, check=False)
+    words = [sys.executable, *shlex.split(line)[1:]]
+    done = subprocess.run(words, cwd=ROOT, capture_output=True, text=True, timeout=50, check=False)
     assert done.returncode == 0, done.stderr
     assert "| 100,000,000 |" in done.stdout

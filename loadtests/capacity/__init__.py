@@ -1,15 +1,10 @@
-"""Calculate how many machines a load needs, with the model in docs/operations/capacity.md.
-
-Run ``python -m loadtests.capacity --operations-per-s 1e6 1e7 1e8``. The model is fitted to the measurements in
-``loadtests/results.json``, or to the results of ``make bench`` that ``--bench`` names.
-"""
+"""The capacity model of docs/operations/capacity.md, and its tables."""
 
 from __future__ import annotations
 
-import argparse
 import math
-import sys
 from collections.abc import Callable, Sequence
+from importlib.metadata import version
 from pathlib import Path
 
 import msgspec
@@ -18,7 +13,7 @@ from holdfast.bench import Report
 from holdfast.bench.work import OPERATIONS_PER_CYCLE
 from loadtests.bench import CYCLES, WORK, cycle_tables
 from loadtests.harness.tables import Recorded
-from loadtests.measure.results import Results
+from loadtests.measure.results import Result, Results, Setup
 
 BENCHMARK = "bench"
 """The name under which the result file has the measurements."""
@@ -70,15 +65,6 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
 
 
 USUAL_PLAN = Plan()
-PLAN_HELP = {
-    "per_section": "operations in a client's batch",
-    "per_frame": "operations in a group request",
-    "per_entry": "operations in a log entry",
-    "busy": "fraction of a core that a process uses at peak load",
-    "cores": "cores per machine",
-    "gather_ms": "longest time to fill a group request, in milliseconds",
-    "bytes_each": "bytes per operation",
-}
 
 
 class Fleet(msgspec.Struct, frozen=True):
@@ -152,11 +138,12 @@ def fleet(costs: Costs, plan: Plan, operations_per_s: float) -> Fleet:
     )
 
 
-def points_of(cycles: Recorded, work: Recorded) -> list[Point]:
+def points_of(results: Results) -> list[Point]:
     """Return the medians of each concurrency level that was measured with one client process.
 
     With one process, a client's batch, a group request and a log entry all have the same size.
     """
+    cycles, work = map(results.benchmarks[BENCHMARK].table, (CYCLES, WORK))
     columns = [work.numbers("operations/entry"), *map(cycles.numbers, ("CPU µs: client", "router", "nodes"))]
     points = [
         Point(*row) for processes, *row in zip(cycles.numbers("processes"), *columns, strict=True) if processes == 1
@@ -166,13 +153,14 @@ def points_of(cycles: Recorded, work: Recorded) -> list[Point]:
     return points
 
 
-def saved_points(results: Results) -> list[Point]:
-    return points_of(*map(results.benchmarks[BENCHMARK].table, (CYCLES, WORK)))
-
-
-def bench_points(path: Path) -> list[Point]:
-    """Return the points of a JSON file from ``make bench``."""
-    return points_of(*map(Recorded.of, cycle_tables(msgspec.json.decode(path.read_bytes(), type=list[Report]))))
+def bench_results(path: Path) -> Results:
+    """Convert a JSON file from ``make bench`` to results. That file has no digest of the source."""
+    reports = msgspec.json.decode(path.read_bytes(), type=list[Report])
+    if not reports:
+        raise ValueError(f"{path} must have the reports of make bench, got none")
+    setup = Setup(version("holdfast-locks"), reports[0].commit, "unknown", reports[0].machine)
+    tables = [Recorded.of(table) for table in cycle_tables(reports)]
+    return Results(setup, {BENCHMARK: Result("loadtests.bench", 0, tables)})
 
 
 def cost_table(points: Sequence[Point]) -> str:
@@ -218,40 +206,3 @@ def fleet_table(points: Sequence[Point], plan: Plan = USUAL_PLAN, rates: Sequenc
             f"{of.network_gbit_per_machine_s:g} | {of.client_cores:,.0f} |"
         )
     return "\n".join(lines)
-
-
-def parse_options(words: Sequence[str] | None) -> argparse.Namespace:
-    parser = argparse.ArgumentParser(
-        prog="python -m loadtests.capacity", description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
-    )
-    parser.add_argument("--operations-per-s", type=float, nargs="+", default=RATES, help="the loads to plan for")
-    parser.add_argument("--bench", type=Path, help="fit the model to this JSON file from make bench")
-    for field in msgspec.structs.fields(Plan):
-        option = f"--{field.name.replace('_', '-')}"
-        parser.add_argument(
-            option,
-            type=type(field.default),
-            default=field.default,
-            help=f"{PLAN_HELP[field.name]} (default: {field.default:g})",
-        )
-    options = parser.parse_args(words)
-    figures = [getattr(options, field.name) for field in msgspec.structs.fields(Plan)]
-    if min(*options.operations_per_s, *figures) <= 0 or options.busy > 1:
-        parser.error("all values must be above 0, and --busy must be at most 1")
-    return options
-
-
-def main(words: Sequence[str] | None = None) -> None:
-    options = parse_options(words)
-    try:
-        points = bench_points(options.bench) if options.bench else saved_points(Results.load())
-    except (OSError, ValueError) as error:
-        sys.exit(str(error))
-    plan = Plan(**{field.name: getattr(options, field.name) for field in msgspec.structs.fields(Plan)})
-    print(cost_table(points))
-    print()
-    print(fleet_table(points, plan, options.operations_per_s))
-
-
-if __name__ == "__main__":
-    main()
