@@ -134,10 +134,15 @@ def test_documented_locustfile_takes_locks_on_all_interfaces_with_only_a_tenants
     assert code == 0, log
 
 
-def test_timeouts_and_429s_have_their_own_rows_and_do_not_fail_the_run(cluster, tmp_path):
+def test_timeouts_have_their_own_rows_and_do_not_fail_the_run(cluster, tmp_path):
+    rows = on_all("acquire", "acquire (busy)", "release")
+    code, _, log = locust(tmp_path, GREEDY + ALL_INTERFACES, cluster.settings, until=rows)
+    assert code == 0, log
+
+
+def test_429s_have_their_own_rows_and_do_not_fail_the_run(cluster, tmp_path):
     variables = {**cluster.settings, "HOLDFAST_API_KEY": cluster.slow_key}
-    rows = on_all("acquire", "acquire (busy)", "acquire (refused 429)", "release")
-    code, _, log = locust(tmp_path, GREEDY + ALL_INTERFACES, variables, until=rows)
+    code, _, log = locust(tmp_path, GREEDY + ALL_INTERFACES, variables, until=on_all("acquire (refused 429)"))
     assert code == 0, log
 
 
