@@ -171,8 +171,10 @@ recipes: .venv/load-installed $(BUILD)  ## Check and benchmark the recipes on re
 	for what in tree leader claims all once; do $(COMPILED) $(BIN)/python -m loadtests.recipes $$what || exit 1; done
 
 SEEDS ?= 10000
-sim: .venv/installed  ## Run the deterministic simulator, resuming after the last seed (default: SEEDS=10000 FIRST=0)
-	$(BIN)/python -m tests.simulation many --seeds $(SEEDS) $(if $(FIRST),--first $(FIRST))
+# Lower seeds lack the newer kinds of client and fault.
+FIRST ?= 54000
+sim: .venv/installed  ## Run the deterministic simulator, resuming after the last seed (default: SEEDS=10000 FIRST=54000)
+	$(BIN)/python -m tests.simulation many --seeds $(SEEDS) --first $(FIRST)
 
 fuzz: .venv/fuzz-installed  ## Fuzz all decoders (default: SECONDS=60)
 	$(BIN)/python -m tests.fuzz -max_total_time=$(or $(SECONDS),60)
