@@ -21,7 +21,6 @@ from tests.support.optional import needs
 AXE: Final = Path(sys.prefix) / "node_modules/axe-core/axe.min.js"
 WAIT_S: Final = 30.0
 POLL_S: Final = 0.1
-LOADED_S: Final = 15.0
 _KEY: Final = "input[type=password]"
 _SHOWN: Final = "return [location.href, document.visibilityState, document.body.innerText]"
 # Wait inside the page for up to a second, because each poll from the test has to pass through three processes.
@@ -65,6 +64,28 @@ class Browser(Chrome):
         options.set_capability("goog:loggingPrefs", {"browser": "ALL"})
         super().__init__(options, ChromeService(str(shutil.which("chromedriver"))))
         self.origin = origin
+        self._messages: list[str] = []
+
+    def get(self, url: str) -> None:
+        super().get(url)
+        if self._was_interrupted():
+            self.refresh()
+
+    def refresh(self) -> None:
+        """Reload the page, and repeat that while a change of the machine's addresses interrupts the load.
+
+        Chromium cancels its pending requests at such a change, and tests in other processes create network interfaces.
+        """
+        self.until(lambda: Chrome.refresh(self) or not self._was_interrupted())
+
+    def _was_interrupted(self) -> bool:
+        return any("ERR_NETWORK_CHANGED" in message for message in self._read_log())
+
+    def _read_log(self) -> list[str]:
+        """Return the browser's new log messages, and keep them for :meth:`errors`."""
+        new = [entry["message"] for entry in self.get_log("browser")]
+        self._messages += new
+        return new
 
     def look(self, size: tuple[int, int] = DESKTOP, theme: str = "light") -> None:
         """Emulate a screen size and a system colour scheme."""
@@ -83,13 +104,7 @@ class Browser(Chrome):
         if not self.current_url.startswith(f"{self.origin}/") or not self.execute_script(_SIGN_OUT):
             self.execute_cdp_cmd("Network.clearBrowserCookies", {})
             self.get(f"{self.origin}/console")
-        try:
-            form = WebDriverWait(self, LOADED_S, POLL_S).until(lambda _: self.execute_script(_FIND, _KEY, ""))
-        except TimeoutException:
-            # If some scripts failed to load, the page stays blank until it is reloaded.
-            print("loaded again:", self.execute_script(_SHOWN), self.errors())
-            self.get(f"{self.origin}/console")
-            form = self.one(_KEY)
+        form = self.one(_KEY)
         self.execute_script("arguments[0].value = arguments[1]; arguments[0].form.requestSubmit()", form, key)
         self.one("nav")
 
@@ -163,8 +178,9 @@ class Browser(Chrome):
 
     def errors(self) -> list[str]:
         """Return the script and Content Security Policy errors since the last call. Failed requests are ignored."""
-        entries: list[dict[str, str]] = self.get_log("browser")
-        return [one["message"] for one in entries if "Failed to load resource" not in one["message"]]
+        self._read_log()
+        messages, self._messages = self._messages, []
+        return [message for message in messages if "Failed to load resource" not in message]
 
 
 @contextmanager
