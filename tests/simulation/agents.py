@@ -362,7 +362,10 @@ class Program:
         locally."""
         owner = "all agents" if step.flag else self._process.name
         step = replace(step, name=f"{step.name} of {owner}", hold=step.hold / 4)
-        for _ in range(4 + step.number):
+        what = self._what.removeprefix(self._who + ".")
+        for turn in range(4 + step.number):
+            # The checks tell acquires apart by their metadata, and would blame a failed one for an earlier one's hold.
+            self._what = f"{self._who}.turn {turn}.{what}"
             await self._hold(step)
         if step.number == 0:
             await self._read(step.name)

@@ -35,6 +35,11 @@ def test_simulated_run_violates_no_guarantee(seed: int) -> None:
 
 
 @pytest.mark.long
+def test_acquire_that_times_out_is_not_blamed_for_a_hold_that_a_killed_agent_has_left() -> None:
+    assert first_failure([56_890]) is None
+
+
+@pytest.mark.long
 def test_simulated_recipes_violate_no_guarantee() -> None:
     assert {recipe for seed in WITH_RECIPES for recipe in make_plan(seed).recipes} == set(RECIPE_STEPS)
     assert first_failure(WITH_RECIPES) is None
