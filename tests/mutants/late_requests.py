@@ -41,7 +41,7 @@ MUTANTS = (
     ),
     Mutant(
         "operations name a sealed session without its incarnation", Promise.ONE_HOLDER,
-        patch(SessionKey, "reference", property(lambda self: self.session)),
+        patch(SessionKey, "sealed_reference", property(lambda self: self.session)),
         (_over_grpc("test_handle_of_an_ended_session_cannot_affect_a_new_session_with_the_same_id"),),
     ),
     Mutant(
