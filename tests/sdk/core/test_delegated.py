@@ -9,6 +9,7 @@ import pytest
 
 from holdfast.core.call import Call
 from holdfast.core.delegated import DelegatedHold
+from holdfast.core.lease import HELD_QUERIED_MAX
 from holdfast.core.lock import State
 from holdfast.core.saved import SavedClient, SavedHold
 from holdfast.errors import LockTimeout
@@ -212,9 +213,13 @@ def test_late_recall_does_not_affect_a_lock_that_is_no_longer_delegated(
 
 
 @pytest.mark.parametrize("happens", ["a new leader", "a new connection"])
+@pytest.mark.parametrize("other_locks", [0, HELD_QUERIED_MAX])
 def test_lost_recall_is_detected_after_election_or_reconnect(
-    world: World, peer: Peer, lock: Delegated, other: Peer, happens: str
+    world: World, peer: Peer, lock: Delegated, other: Peer, happens: str, other_locks: int
 ) -> None:
+    for number in range(other_locks):
+        peer.lock(name_in(1, f"b{number}")).acquire()
+    world.settle()
     lock.idle()
     world.lose_event = lose_recalls
     waiting = other.lock(A, wait_ms=60_000)

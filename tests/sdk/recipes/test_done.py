@@ -71,11 +71,13 @@ async def test_recording_success_raises_if_the_job_has_lost_its_lock(sim, client
         await run.record_success()
 
 
-async def test_calling_done_raises_even_if_only_the_service_knows_that_the_lock_was_lost(sim, client, other):
+@pytest.mark.parametrize("loss", ["broken", "expired"])
+async def test_calling_done_raises_even_if_only_the_service_knows_that_the_lock_was_lost(sim, client, other, loss):
     order = await WORK["claim"](client).acquire()
     core = client._link.core
     core.group_of(order.name).event = lambda event: None
-    await other.force_release(order.name, now=True)
+    client._link.end_lease = lambda group, number: None
+    await (other.force_release(order.name, now=True) if loss == "broken" else sim.expire(order.name))
     assert order.held
     with pytest.raises(holdfast.LockLost, match="not recorded"):
         await order.done()
