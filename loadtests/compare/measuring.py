@@ -23,6 +23,7 @@ from .peers.base import Fault, Kind, Peer, PeerFailed, Shape
 FAIL_OVER_WORKERS = 16
 BEFORE_FAULT_S = 1.0
 AFTER_FAULT_S = {Fault.KILL: 5.0, Fault.STOP: 10.0}
+"""The seconds for which the load continues after a fault. A wait that has not ended by then counts up to that time."""
 
 
 class Cell(msgspec.Struct, frozen=True, order=True):

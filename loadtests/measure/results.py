@@ -18,7 +18,12 @@ FILE = ROOT / "loadtests" / "results.json"
 
 
 class Setup(msgspec.Struct, frozen=True):
-    """What was measured, and where. ``commit`` is that of the first benchmark, and ``source`` is a digest."""
+    """The release and the machine that the benchmarks ran on.
+
+    Attributes:
+        commit: The Git commit that was checked out when the first benchmark ran.
+        source: A digest of the product's source files.
+    """
 
     version: str
     commit: str

@@ -16,7 +16,7 @@ from loadtests.locust.monitor import Monitor, Watched
 
 SMALL_SEGMENTS_NODE = Path(__file__).parents[1] / "harness" / "small_segments_node.py"
 DOWN_S = 5.0
-"""The time between the kill and the start of the replacement."""
+"""The time between the kill and the start of the replacement, in which the cluster must serve without the node."""
 TIMEOUT_S = 120.0
 
 

@@ -56,7 +56,7 @@ def cycle_in_thread(client) -> None:
             for name in ("busy/0", f"own/{os.getpid()}"):
                 with client.lock(name, ttl=TTL_S) as lock:
                     write(lock)
-        except Exception as error:  # noqa: BLE001 - as above
+        except Exception as error:  # noqa: BLE001 - the test looks for every error that a caller sees
             errors.append(repr(error))
         attempts[TASKS] += 1
 
