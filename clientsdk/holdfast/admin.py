@@ -509,7 +509,7 @@ class Admin(AdminTransport):
     ) -> AsyncIterator[dict[str, Any]]:
         """Iterate over the audit records that match all the given filters, newest first.
 
-        Only the cluster's last 4,096 records are searched. A tenant's key sees only the records of that tenant.
+        Only the last 4,096 records of each tenant are searched. A tenant's key sees only the records of that tenant.
 
         Args:
             tenant: The id of the tenant that the action concerned, or whose key performed it. The tenant may have been

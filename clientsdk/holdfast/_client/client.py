@@ -302,8 +302,8 @@ class Client:
         Args:
             name: The lock name, 1 to 512 bytes of UTF-8 without control characters.
             ttl: The duration of the lease in seconds, from 0.1 to 86,400.
-            wait: The longest time to wait for the lock, in seconds. With 0 the client tries once, and with ``None`` it
-                waits up to 24 hours.
+            wait: The longest time to wait for the lock, in seconds. With 0 the holder still loses the lock, and the
+                client waits for about its ``timeout``. With ``None`` it waits up to 24 hours.
             metadata: Up to 1 KiB of data, which other clients see when they inspect the lock.
             session: The session whose lease covers the lock. With a session, ``ttl`` is ignored.
             reason: An explanation for the holder, up to 256 bytes.

@@ -1,6 +1,6 @@
 """The errors of the service and their wire codes.
 
-There are two kinds. A *rejection* certainly changed nothing. :class:`OutcomeUnknown` is the only error after which the
+There are two kinds. A *rejection* changed nothing, unless its ``definite`` is false. After :class:`OutcomeUnknown`, the
 operation may or may not have taken effect.
 """
 
@@ -54,7 +54,7 @@ def _restored(kind: type[HoldfastError], args: tuple[object, ...]) -> HoldfastEr
 
 
 class Rejected(HoldfastError):
-    """The operation certainly changed nothing, so it is safe to retry."""
+    """The operation was rejected. It changed nothing and is safe to retry, unless ``definite`` is false."""
 
     code = Code.REJECTED
 
@@ -79,7 +79,7 @@ class TooLarge(Rejected):
 
 
 class VersionMismatch(Rejected):
-    """The peers speak different versions of the protocol."""
+    """The peers speak different versions of the protocol, or the cluster's level is too low for the request."""
 
     code = Code.VERSION
 
@@ -123,11 +123,11 @@ class Overloaded(Rejected):
 
 
 class Throttled(Rejected):
-    """The tenant has reached one of its quotas.
+    """The tenant has exceeded a rate limit or its limit on operations in flight.
 
     Attributes:
         retry_after_ms: The milliseconds to wait before retrying.
-        quota: The name of the quota, such as ``rate`` or ``held``.
+        quota: The name of the quota, such as ``rate`` or ``in_flight``.
         limit: The tenant's limit for that quota.
     """
 
