@@ -26,7 +26,7 @@ from holdfast.servers.connections import Acceptor
 from holdfast.servers.expiry import warn_of_expiry
 from holdfast.servers.formation import FormationError
 from holdfast.servers.logs import configure_logs, log_end, log_start
-from holdfast.servers.process import freezing_new_objects, prepare, settle_collector
+from holdfast.servers.process import free_gradually, freezing_new_objects, prepare, settle_collector
 from holdfast.servers.settings import (
     Parser,
     SettingError,
@@ -196,7 +196,8 @@ async def _serve(options: argparse.Namespace, telemetry: contextlib.AsyncExitSta
     hints = options.join.split(",") if options.join else []
     listen = options.listen or (options.advertise if hints else None)
     disk = await _joined_directory(options, hints, listen, tls) if hints else open_directory(options.data)
-    surroundings = NodeEnvironment(disk, replay_as_python=options.replay_as_python)
+    on_discard = partial(free_gradually, asyncio.get_running_loop())
+    surroundings = NodeEnvironment(disk, replay_as_python=options.replay_as_python, on_discard=on_discard)
     with freezing_new_objects():  # The node loads its snapshots here.
         node = Node(
             surroundings,

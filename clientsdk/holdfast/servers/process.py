@@ -8,6 +8,7 @@ import logging
 import resource
 import signal
 import sys
+import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any, Final
@@ -31,6 +32,10 @@ It corresponds to about 20,000 held locks, which take the collector about 10 ms 
 UNFROZEN_MAX: Final = 50_000
 """The number of objects above which they are frozen although the heap has not grown. A held lock has three."""
 TURNOVER_CHECK_S: Final = 0.5
+
+FREEING_STEP_S: Final = 0.002
+"""The time for which freeing a discarded state may block the event loop."""
+FREEING_PAUSE_S: Final = 0.010
 
 
 class _Growth:
@@ -114,6 +119,20 @@ def settle_collector(*, has_large_state: bool = False) -> None:
     gc.callbacks.append(growth)
     if has_large_state:
         growth.watch_turnover()
+
+
+def free_gradually(loop: asyncio.AbstractEventLoop, steps: Iterator[None]) -> None:
+    """Run the steps that break the cycles among frozen objects, between the loop's other work."""
+
+    def run() -> None:
+        ends = time.perf_counter() + FREEING_STEP_S
+        for _ in steps:
+            if time.perf_counter() >= ends:
+                free_gradually(loop, steps)
+                return
+
+    if not loop.is_closed():
+        loop.call_later(FREEING_PAUSE_S, run)
 
 
 OTHER_FILES: Final = 1_000

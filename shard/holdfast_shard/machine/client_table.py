@@ -91,6 +91,7 @@ class ClientTable:
     def forget_tenant(self, tenant: Tenant) -> None:
         """Remove a deleted tenant that has no rows left."""
         tenant.request_ids.remove_expired(NEVER)
+        tenant.forget_key_owner()
         del self.tenants[tenant.number]
         self.sessions.pop(tenant.number, None)
         self.noteworthy.discard(tenant.number)

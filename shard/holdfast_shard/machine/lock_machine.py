@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from hashlib import blake2b
 from typing import Any, Final
 
@@ -32,6 +32,7 @@ from . import snapshot
 from .account import Account
 from .base import BaseMachine, ReadBudget, all_answered, whole
 from .callers import describe
+from .dismantling import dismantle
 from .dispatch import Dispatcher
 from .expiry import Expiry
 from .inspection import Inspection, Place
@@ -63,6 +64,9 @@ class LockMachine(BaseMachine):
         self.noteworthy: set[int] = set()
         """The tenants that exhausted a quota share or received a new one since the last :meth:`take_noteworthy`. Not
         replicated."""
+        self.on_discard: Callable[[Iterator[None]], None] | None = None
+        """A callback that receives the steps which free a replaced or partly loaded state. Without it, the garbage
+        collector must free that state."""
         self._use(LockTable(level=genesis.level, stamp=genesis.stamp))
         self._lock_table.owned = bytes(owned)
         for quota_share in genesis.quota_shares:
@@ -353,7 +357,7 @@ class LockMachine(BaseMachine):
             pass
 
     def load(self, chunks: Iterable[bytes]) -> Iterator[None]:
-        return snapshot.read(chunks, self._adopt)
+        return snapshot.read(chunks, self._adopt, self._discard)
 
     def _adopt(self, lock_table: LockTable, head: snapshot.Head) -> None:
         if len(head.owned) != SLOTS:
@@ -362,7 +366,13 @@ class LockMachine(BaseMachine):
         self.digest, self.digest_index = head.digest, head.digest_index
         self.level, self.stamp = head.level, head.stamp
         lock_table.owned = head.owned
+        replaced = self._lock_table
         self._use(lock_table)
+        self._discard(replaced)
+
+    def _discard(self, lock_table: LockTable) -> None:
+        if self.on_discard is not None:
+            self.on_discard(dismantle(lock_table))
 
     def rows_digest(self) -> bytes:
         """Return a digest of all rows, which depends only on the current state. This costs as much as a snapshot."""

@@ -138,6 +138,10 @@ class Tenant(Timed):
             self._key_owner = Client(KEY_OWNER, self, 0)
         return self._key_owner
 
+    def forget_key_owner(self) -> None:
+        """Break the cycle with that client, so that a tenant without keys can be freed although it is frozen."""
+        self._key_owner = None
+
     def pools_wanting(self, name: str) -> list[Lock]:
         found = self.wanted.get(name)
         return [] if found is None else [found] if isinstance(found, Lock) else list(found)

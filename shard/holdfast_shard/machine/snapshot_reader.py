@@ -76,13 +76,16 @@ _decode_moves = decoder(MoveState)
 _decode_request_ids = decoder(list[PastRequest])
 
 
-def read(chunks: Iterable[bytes], adopt: Callable[[LockTable, Head], None]) -> Iterator[None]:
+def read(
+    chunks: Iterable[bytes], adopt: Callable[[LockTable, Head], None], discard: Callable[[LockTable], None]
+) -> Iterator[None]:
     """Read a snapshot, yielding after each chunk and row. Then pass its lock table and header to ``adopt``.
 
+    If reading fails or is abandoned, pass the incomplete table to ``discard`` instead.
     Raise :class:`NewerRelease` if a newer release wrote the snapshot, and ``ValueError`` if it is malformed.
     """
     try:
-        lock_table, head = yield from _Import().run(chunks)
+        lock_table, head = yield from _Import().run(chunks, discard)
     except (*UNREADABLE, LookupError) as error:
         raise ValueError(f"the data is not a valid snapshot of a lock machine: {error!r}") from error
     adopt(lock_table, head)
@@ -114,7 +117,16 @@ class _Import:
         """The tree locks and free offers, which must be added to their indexes in arrival order. They are divided into
         runs, because sorting all of them at once would pause the node."""
 
-    def run(self, chunks: Iterable[bytes]) -> Generator[None, None, tuple[LockTable, Head]]:
+    def run(
+        self, chunks: Iterable[bytes], discard: Callable[[LockTable], None]
+    ) -> Generator[None, None, tuple[LockTable, Head]]:
+        try:
+            return (yield from self._build(chunks))
+        except BaseException:  # This includes the GeneratorExit of an abandoned load.
+            discard(self._lock_table)
+            raise
+
+    def _build(self, chunks: Iterable[bytes]) -> Generator[None, None, tuple[LockTable, Head]]:
         found: GlobalsRow | None = None
         for chunk in chunks:
             kind, number, rows = _decode_piece(chunk)

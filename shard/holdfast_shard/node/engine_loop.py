@@ -199,7 +199,9 @@ class EngineLoop:
             formation = self._formation
             return MetaMachine(formation.meta(), formation.first_level, self._surroundings.replay_as_python)
         # An added group always starts from a snapshot.
-        return LockMachine(self._geneses.get(group) or Genesis(self._formation.cluster, group, ()))
+        machine = LockMachine(self._geneses.get(group) or Genesis(self._formation.cluster, group, ()))
+        machine.on_discard = self._surroundings.on_discard
+        return machine
 
     def _serve(self, group: int) -> GroupService:
         replica, machine = self.host.replicas[group], self.machines[group]

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import random
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from statistics import median_low
 
@@ -68,6 +68,8 @@ class NodeEnvironment:
     """The source of randomness for election timeouts. It is not used for secrets."""
     replay_as_python: str | None = None
     """The Python version under which earlier releases ran on this data, if the operator has specified it."""
+    on_discard: Callable[[Iterator[None]], None] | None = None
+    """The runner of the steps that free a discarded state. Only a process that freezes its objects needs one."""
 
 
 Surroundings = NodeEnvironment

@@ -1,15 +1,21 @@
 """Tests of what one turn of the engine loop does, on a single node with many groups."""
 
 import asyncio
+import gc
+from functools import partial
 
 import pytest
 
+from holdfast.servers.process import collector_paused, free_gradually
 from holdfast_shard.formation import new_formation
+from holdfast_shard.machine.rows import Hold
 from holdfast_shard.node.engine_loop import EngineLoop
 from holdfast_shard.node.environment import NodeEnvironment
 from holdfast_shard.node.process import CONFIG
 from holdfast_shard.node.requests import GroupRequest
+from tests.shard.machine.driver import Cluster
 from tests.simulation.disk import SimDisk
+from tests.support.polling import until
 
 NO_BATCHES = b"\x90"
 
@@ -25,7 +31,9 @@ class Driver:
         self.engine = EngineLoop(
             new_formation(["127.0.0.1:7001"], 8, 1, 0).formation,
             1,
-            NodeEnvironment(SimDisk(), monotonic=lambda: self.now),
+            NodeEnvironment(
+                SimDisk(), monotonic=lambda: self.now, on_discard=partial(free_gradually, asyncio.get_running_loop())
+            ),
             config=CONFIG,
             fresh=False,
             stamp=lambda: 0,
@@ -76,3 +84,17 @@ async def test_reply_does_not_wait_for_the_sync_of_a_later_entry(driver):
     driver.engine.host.synced(driver.engine.journal.sync(), driver.now)
     await driver.write(2)
     assert driver.replies == [(1, syncs), (2, syncs + 1)]
+
+
+async def test_rows_of_a_deleted_replica_are_freed_without_the_garbage_collector(driver):
+    def holds():
+        return sum(isinstance(each, Hold) for each in gc.get_objects(0))
+
+    with collector_paused():
+        gc.collect(0)
+        cluster = Cluster()
+        cluster.client().acquire("held")
+        driver.engine.machines[2].restore(cluster.machine.export())
+        assert holds() == 2
+        driver.engine.remove_replica(2)
+        await until(lambda: holds() == 1)
