@@ -8,6 +8,7 @@ import sys
 from collections.abc import Iterator
 from hashlib import sha256
 from pathlib import Path
+from pkgutil import resolve_name
 from typing import Any, get_args
 
 import pytest
@@ -41,17 +42,11 @@ def test_recorded_cases_of_level_5_reproduce_recorded_digests(kind: str) -> None
     replay(CASES, kind, HARDENED)
 
 
-def test_limits_that_recorded_cases_lower_have_their_released_values() -> None:
-    assert {name: getattr(module, name) for name, module in LIMITS.items()} == {
-        "FREED_PER_ENTRY_MAX": 1_000,
-        "STEPS_PER_ENTRY_MAX": 1_000,
-        "MOVE_BYTES_MAX": 1_048_576,
-        "MOVE_ROWS_MAX": 4_000,
-        "MOVE_SLOT_ROWS_MAX": 10_000,
-        "REQUEST_IDS_MAX": 4_096,
-        "LEASES_PER_CLIENT_MAX": 1_000_000,
-        "CROWD_MAX": 32,
-    }
+def test_limits_that_decide_what_an_entry_does_have_their_released_values() -> None:
+    """The recorded logs lower some of these limits, and are too short to reach most others."""
+    released = dict(map(str.split, Path(__file__).with_name("limits_5.txt").read_text().splitlines()))
+    assert {name: str(resolve_name(name)) for name in released} == released
+    assert LIMITS.keys() <= {name.partition(":")[2] for name in released}
 
 
 @pytest.mark.long
