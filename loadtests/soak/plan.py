@@ -24,6 +24,8 @@ USERS: Final = {
     "Noisy": 4,
 }
 """The number of users of each class in ``users``."""
+JOBS_LABEL: Final = "sdk jobs"
+"""The label of the only users who expect to find a lock held. For any other user, a timeout is an error."""
 NOISY_RATE: Final = 10
 """The operations per second that the noisy tenant is allowed."""
 REPLACED_AT: Final = 0.15

@@ -15,7 +15,7 @@ from holdfast.locust._messages import CLOSE
 from loadtests.locust import scenarios
 from loadtests.locust.catalogue import NOISY_TENANT
 from loadtests.locust.user import TenantUser
-from loadtests.soak.plan import AGENT_VARIABLE, USERS
+from loadtests.soak.plan import AGENT_VARIABLE, JOBS_LABEL, USERS
 
 CROWDED_TENANT: Final = 0
 """The tenant of all users who contend for locks."""
@@ -78,6 +78,7 @@ class Hot(_Quiet, scenarios.HotLocks):
 
 
 class Jobs(_Quiet, scenarios.JobScheduler):
+    label = JOBS_LABEL
     tenant = CROWDED_TENANT
     pace = 0.5  # 200
 

@@ -15,6 +15,7 @@ from loadtests.locust.timeline import together
 from loadtests.locust.verdict import verbs_of
 
 from .growth import OBSERVED_S_MIN, SAMPLES_MIN, Growth, growths
+from .plan import JOBS_LABEL
 
 CLIENTS: Final = "clients 1"
 """The process that runs the SDK. Locust's own process is not judged, because it collects the results."""
@@ -79,8 +80,8 @@ def _quiet_tenants(figures: Figures) -> Check:
     errors = [
         f"{verb} {outcome} {cell.of(outcome):,} times"
         for verb, cell in verbs_of([row for row in figures.rows if row.judged]).items()
-        for outcome in (Outcome.FAILED, Outcome.TOO_MUCH, Outcome.NOT_NOW)
-        if cell.of(outcome)
+        for outcome in (Outcome.FAILED, Outcome.TOO_MUCH, Outcome.NOT_NOW, Outcome.BUSY)
+        if cell.of(outcome) and not (outcome is Outcome.BUSY and verb.startswith(JOBS_LABEL))
     ]
     return Check(not errors, f"errors of the quiet tenants: {', '.join(errors) or 'none'}")
 

@@ -29,7 +29,8 @@ def row(verb: str, outcome: Outcome, count: int = 1, *, second: int = 10) -> Row
 
 
 def good() -> tuple[Figures, Course]:
-    rows = [row(f"{label} acquire", Outcome.DONE, 100) for label in INTERFACES] + [row("sdk acquire", Outcome.BUSY)]
+    rows = [row(f"{label} acquire", Outcome.DONE, 100) for label in INTERFACES]
+    rows += [row("sdk jobs acquire", Outcome.BUSY)]
     rows += [row("flood acquire", each, second=at) for each in (Outcome.DONE, Outcome.TOO_MUCH) for at in (10, 1700)]
     used = [*samples("router"), *samples("clients 1"), *samples("killed node", until=300)]
     used += samples("locust 1", curve=lambda second: second * MIB)
@@ -83,6 +84,8 @@ def test_good_soak_passes_although_locust_grows_and_the_killed_node_has_ended() 
         (row("http acquire", Outcome.FAILED), "quiet tenants: http acquire failed 1"),
         (row("sdk acquire", Outcome.TOO_MUCH), "quiet tenants: sdk acquire refused 429 1"),
         (row("agent release", Outcome.NOT_NOW), "quiet tenants: agent release refused 503 1"),
+        (row("sdk acquire", Outcome.BUSY), "quiet tenants: sdk acquire busy 1"),
+        (row("sdk jobs acquire", Outcome.FAILED), "quiet tenants: sdk jobs acquire failed 1"),
         (row("scenario", Outcome.FAILED), "quiet tenants: scenario failed 1"),
         (row("flood release", Outcome.FAILED), "2 done, 1 failed"),
         (row("flood promise", Outcome.FAILED), "grant checker: 1"),
