@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import random
 import signal
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import TYPE_CHECKING, Self
 
 import holdfast
@@ -54,6 +54,12 @@ CONFIG = ReplicaConfig(
 def clock_of(chance: random.Random) -> tuple[float, float]:
     """Return a random (rate, offset in seconds) for a machine's clock."""
     return 1 + chance.choice((-DRIFT, 0.0, DRIFT, chance.uniform(-DRIFT, DRIFT))), chance.uniform(0, 1e6)
+
+
+def _free_at_once(steps: Iterator[None]) -> None:
+    """Take a discarded state apart sooner than a real node would, so that any later use of it fails a check."""
+    for _ in steps:
+        pass
 
 
 class Machine:
@@ -159,6 +165,7 @@ class NodeMachine(Machine):
             process.clock_s,
             process.wall_s,
             self.world.stream(f"engine of {process.name}"),
+            on_discard=_free_at_once,
         )
         try:
             if self._hints:
