@@ -5,6 +5,7 @@ from __future__ import annotations
 import argparse
 import secrets
 import shutil
+import signal
 import sys
 import tempfile
 from functools import partial
@@ -34,6 +35,8 @@ def main() -> int:
     parser.add_argument("--keep", action="store_true", help="keep the folder also when nothing is wrong")
     parser.add_argument("--proxies", action="store_true", help="links through a proxy, as where there is no root")
     options = parser.parse_args()
+    # Turn SIGTERM into SystemExit, so that the network namespaces are removed.
+    signal.signal(signal.SIGTERM, lambda number, frame: sys.exit(128 + number))
     directory = options.out or Path(tempfile.mkdtemp(prefix=f"chaos-{options.seed}-"))
     plan = Plan(
         options.minutes * 60,
