@@ -72,6 +72,17 @@ def test_old_claims_are_ended_on_request_and_lose_no_offer() -> None:
 
 
 @pytest.mark.long
+@pytest.mark.parametrize("old_claims", [False, True])
+def test_only_an_old_claim_is_rejected_if_its_names_are_in_transit(old_claims: bool) -> None:
+    choice = Step("choose", "", wait=3.0, hold=0.01, think=0.05, recipe="claims", names=tuple(MOVING[:2]))
+    ambushes = (Ambush("slots exported", "leader", "pause_node", seconds=0.3),)
+    shape = {"recipes": ("claims",), "old_claims": old_claims, "ambushes": ambushes}
+    counts = _check(_client(*[choice] * 30), reaches=("name moved", "claimed from a list"), **shape)
+    assert bool(counts["state: old claim crossed a move"]) == old_claims
+    assert _errors(counts) == []
+
+
+@pytest.mark.long
 def test_half_of_all_slots_move_without_an_error() -> None:
     assert _errors(_check(_client(*_cycles(MOVING[0])), narrow=False, reaches=("name moved",))) == []
 

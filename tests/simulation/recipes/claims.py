@@ -11,13 +11,15 @@ from math import inf
 
 import holdfast
 from holdfast._client.recipes.claims import BACKOFF_MS_MAX
+from holdfast.protocol.names import slot_of
 from tests.simulation.plan import ORDERS, Plan, Step
 from tests.simulation.recipes.program import LOOK_S, SOON_S, Program, Recipe
-from tests.simulation.watch import Ask, Watch
+from tests.simulation.watch import TENANT, Ask, Watch
 
 STANDING_MAX = 2
 LATE_ORDERS = 4
 """The number of orders that are offered at the end, each to a worker that is already waiting."""
+WRONG_GROUP = "the names of a claim belong to the group"
 _FINISH = Step("claim", "", ttl=30.0, wait=SOON_S, number=1)
 
 
@@ -110,6 +112,12 @@ class Claims(Recipe):
                 self.reached("nothing to claim")
             else:
                 await self.under(program, claim, partial(self._work, program, step, claim, called))
+        except holdfast.InvalidArgument as error:
+            # SDK 0.4.0 cannot follow a name to its new group (docs/operations/compatibility.md, While slots move).
+            has_moved = any(slot_of(TENANT, name) in self.watch.exported for name in step.names)
+            if not (self.plan.old_claims and has_moved and WRONG_GROUP in str(error)):
+                raise
+            self.reached("old claim crossed a move")
         finally:
             self.watch.ended[program.who] = program.process
 
