@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import os
 import random
 import shutil
@@ -17,6 +18,7 @@ from holdfast_shard.raft.segments import HEADER, HEADER_BYTES, is_whole
 
 DISK_BYTES: Final = 64 << 20
 LEFT_BYTES: Final = 64 << 10
+FILL_STEP_BYTES: Final = 1 << 20
 TORN_BYTES_MAX: Final = 5000
 
 
@@ -62,9 +64,14 @@ def small_disk(at: Path) -> Iterator[None]:
 def fill(directory: Path) -> Path:
     """Fill the file system until 64 KiB remain, and return the path of the filler file."""
     ballast = directory / "ballast"
-    found = os.statvfs(directory)
-    with ballast.open("wb") as file:
-        os.posix_fallocate(file.fileno(), 0, found.f_bavail * found.f_frsize - LEFT_BYTES)
+    with ballast.open("wb", buffering=0) as file:
+        # The node keeps writing, so the free space shrinks between a look at it and the write.
+        while (spare := shutil.disk_usage(directory).free - LEFT_BYTES) > 0:
+            try:
+                file.write(bytes(min(spare, FILL_STEP_BYTES)))
+            except OSError as error:
+                if error.errno != errno.ENOSPC:
+                    raise
     return ballast
 
 
