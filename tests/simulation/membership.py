@@ -66,6 +66,8 @@ class _Group:
     """All committed lists of voters, by index."""
     appended: set[tuple[int, ...]] = field(default_factory=set)
     """The lists that logs have had after the committed one. A leader counts with such a list at once."""
+    promoted: dict[int, SimDisk] = field(default_factory=dict)
+    """For each voter whose addition is not committed yet, the disk on which it had the state when it was added."""
     last: tuple[int, int] = (0, 0)
     """The index and term of the last entry that any replica has applied."""
     leaders: dict[int, int] = field(default_factory=dict)
@@ -144,6 +146,10 @@ class Membership:
                 self._changed(node, group, copy, before, after)
         return new
 
+    def _has_state(self, node: int, group: int) -> bool:
+        phase = self._copies[node][group].phase
+        return phase is not None and phase.has_state
+
     def _deleted(self, node: int, group: int, copy: _Copy, replica: Replica) -> None:
         if node in self.voters(group):
             self._violate(NEEDED, f"node {node} has deleted group {group}, whose voters are {self.voters(group)}")
@@ -182,7 +188,9 @@ class Membership:
         if after.config_index > self._groups[group].committed.index:
             self._groups[group].appended.add(after.voters)
         if after.replica.leading:
-            self._announce("voter added", group, {*after.voters} - {*before.voters})
+            added = {*after.voters} - {*before.voters}
+            self._groups[group].promoted |= {node: self._disks[node] for node in added if self._has_state(node, group)}
+            self._announce("voter added", group, added)
             self._announce("voter removed", group, {*before.voters} - {*after.voters})
 
     # Elections.
@@ -240,8 +248,9 @@ class Membership:
         if group.level < HARDENED:
             self._violate("an older level stays readable", f"{text} at level {group.level}")
         for node in differing.intersection(after.voters):
-            phase = self._copies[node][number].phase
-            if phase is None or not phase.has_state:
+            # The disk may have been lost since the leader added the voter, as the disk of any voter may.
+            is_replaced = group.promoted.pop(node, self._disks[node]) is not self._disks[node]
+            if not (is_replaced or self._has_state(node, number)):
                 self._violate(NEEDED, f"{text}, but node {node} has no state")
             if len(before.voters) == 1:
                 self._world.count("state: sole voter got a partner")

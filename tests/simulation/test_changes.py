@@ -142,6 +142,11 @@ def test_holder_and_worker_notice_nothing_when_the_leader_zone_loses_power() -> 
 
 
 @pytest.mark.long
+def test_disk_of_a_new_voter_is_replaced_before_its_addition_commits() -> None:
+    assert first_failure([58_346]) is None
+
+
+@pytest.mark.long
 def test_seeds_with_changes_violate_no_guarantee() -> None:
     seeds = seeds_from(0, 4, only_changes=True)
     assert seeds[0] == CHANGES_FROM
