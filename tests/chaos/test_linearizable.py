@@ -110,6 +110,7 @@ def test_linearizability_check_agrees_with_reference_search(data: st.DataObject)
 
 
 @pytest.mark.long
+@pytest.mark.soak
 @settings(max_examples=5000, deadline=None)
 @given(st.data())
 def test_linearizability_check_agrees_with_reference_search_on_many_histories(data: st.DataObject) -> None:

@@ -32,6 +32,7 @@ def test_round_returns_every_result_for_both_builds():
 
 
 @pytest.mark.long
+@pytest.mark.soak
 def test_only_the_build_with_telemetry_exports_spans():
     found = one_round([Side(SOURCES, 0.5), Side(SOURCES, 0.5, telemetry=True, children=1e9)], [2], 12)
     assert found[2, "traced in the SDK, per 10,000 operations"] == [0, pytest.approx(5000, rel=0.1)]

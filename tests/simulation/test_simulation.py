@@ -46,7 +46,10 @@ def test_simulated_recipes_violate_no_guarantee() -> None:
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("seed", [SHORT, *WITH_RECIPES, CHANGES_FROM])
+@pytest.mark.parametrize(
+    "seed",
+    [WITH_RECIPES[0], CHANGES_FROM, *(pytest.param(n, marks=pytest.mark.soak) for n in (SHORT, *WITH_RECIPES[1:]))],
+)
 def test_same_seed_produces_same_trace_regardless_of_hash_seed(seed: int) -> None:
     traces = set()
     for hash_seed in ("1", "2"):

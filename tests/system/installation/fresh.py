@@ -54,6 +54,7 @@ class Fresh:
 
     def run(self, *command: str | Path, cwd: Path | None = None, **variables: str) -> str:
         environment = {name: value for name, value in os.environ.items() if not name.startswith(NOT_INHERITED)}
+        environment["PIP_COMPILE"] = "false"  # Most of the installed modules are never imported.
         done = subprocess.run(
             [str(part) for part in command], cwd=cwd or self.folder, env={**environment, **variables},
             capture_output=True, text=True, timeout=1500, check=False,
