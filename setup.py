@@ -58,7 +58,7 @@ def extensions() -> list[Extension]:
         for package, modules in COMPILED.items()
         for extension in mypycify(
             [*options, *(f"{package}/{module}.py" for module in modules.split())],
-            opt_level="2",
+            opt_level=os.environ.get("MYPYC_OPT_LEVEL", "2"),  # 0 builds much sooner, for tests.
             debug_level="0",
             target_dir=f"{SCRATCH}/{Path(package).name}",
             group_name=Path(package).name,
