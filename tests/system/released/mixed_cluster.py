@@ -72,9 +72,10 @@ class Servers:
             listen = f"127.0.0.1:{self._routers[name]}"
             arguments = ["router", "--formation", str(self._data / "formation.json"), "--listen", listen]
             arguments += ["--http", "", "--grpc", ""]  # else the ports behind that one, which others may have by now
-        self.running[name] = subprocess.Popen(
-            [HOLDFAST, *arguments, *options], env=release, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL
-        )
+        with self._data.with_name(f"{name}.log").open("ab") as log:
+            self.running[name] = subprocess.Popen(
+                [HOLDFAST, *arguments, *options], env=release, stdout=subprocess.PIPE, stderr=log
+            )
 
     def stop(self, name: str) -> None:
         server = self.running.pop(name)
