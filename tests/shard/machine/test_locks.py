@@ -26,6 +26,13 @@ def test_second_acquire_is_busy_until_first_is_released(one: Client, two: Client
     assert second.token > first.token
 
 
+def test_permits_stay_taken_after_a_restart_from_a_snapshot(cluster: Cluster, one: Client, two: Client) -> None:
+    assert one.permits("a", 2, 3).status == Status.OK
+    cluster.restart()
+    assert two.permits("a", 2, 3).status == Status.BUSY
+    assert two.permits("a", 1, 3).status == Status.OK
+
+
 def test_tokens_increase_across_release_expiry_steal_and_failover(cluster: Cluster, one: Client, two: Client) -> None:
     tokens = [one.acquire("a").token]
     one.release("a", tokens[-1])
