@@ -142,7 +142,7 @@ MUTANTS = (
         "claim: unsent, it spoils its batch",
         Promise.NOTHING_LEFT,
         patch(Batch, "detach", _keeps_the_prefix),
-        (Selection(("tests/sdk/recipes/test_cluster.py",)),),
+        (Selection(("tests/sdk/core/test_waiting.py",)),),
     ),
     _mutant("lock_all: names are not sorted", Promise.ALL, patch(factories, "sorted_names", names_of), 41),
     _mutant(

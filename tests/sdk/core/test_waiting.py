@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import pytest
 
+from holdfast.core.claim import ClaimHold
 from holdfast.core.lock import State
 from holdfast.errors import (
     LockTimeout,
     Unavailable,
 )
 from holdfast.protocol.errors import Code
-from holdfast.protocol.frames import EventKind, Kind, Mode, encode
+from holdfast.protocol.frames import EventKind, Kind, Mode, Options, encode
 from holdfast.protocol.limits import (
     CACHE_TTL_MS_MAX,
 )
@@ -32,6 +33,19 @@ def test_acquire_cancelled_before_sending_is_not_sent(world: World, peer: Peer) 
     world.settle()
     assert Kind.ACQUIRE not in world.kinds()
     assert world.counts()["held"] == 0
+
+
+def test_claim_cancelled_before_sending_does_not_send_its_prefix_as_a_name(world: World, peer: Peer) -> None:
+    """The prefix may belong to another group, and a router of an earlier release then rejects the whole batch."""
+    peer.register()
+    group = peer.core.group_of(A)
+    lock, claim = peer.lock(A), peer.lock(B)
+    claim.hold = ClaimHold(peer.core, group, "orders/", 10_000, 0, Options())
+    lock.acquire()
+    claim.acquire()
+    claim.give_up()
+    world.settle()
+    assert [(kind, name) for _, kind, name in world.log[-2:]] == [(Kind.ACQUIRE, A), (Kind.RELEASE, "")]
 
 
 def test_acquire_cancelled_in_flight_holds_nothing(world: World, peer: Peer) -> None:
