@@ -109,7 +109,7 @@ class Slots:
             if watch.owners[slot] != group or slot in self._watch.in_transit:
                 watch.violate(ONE_OWNER, f"group {group} has exported slot {slot}, which it did not have")
             self._watch.in_transit[slot] = result.move
-            watch.exported.add(slot)
+            watch.exports[slot] += 1
         for name in self._names_in(result.slots):
             text = f"group {group} has exported {name} in move {result.move}"
             watch.world.note(text)

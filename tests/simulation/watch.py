@@ -147,8 +147,8 @@ class Watch:
         """The group that has each slot, or has exported it to a group that has not imported it yet."""
         self.in_transit: dict[int, int] = {}
         """The move by which each slot has been exported, until it is imported."""
-        self.exported: set[int] = set()
-        """The slots that have ever been exported."""
+        self.exports: Counter[int] = Counter()
+        """How often each slot has been exported."""
         self.first_level = formation.first_level
         self.levels = {record.group: formation.first_level for record in formation.groups}
         """The level of each group, as of the last entry that any replica has applied."""

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections import defaultdict
+from collections import Counter, defaultdict
+from collections.abc import Iterable
 from dataclasses import dataclass, replace
 from functools import partial
 from math import inf
@@ -103,6 +104,7 @@ class Claims(Recipe):
     async def _claim(self, program: Program, step: Step) -> None:
         client, called = program.client, self.world.now
         names, prefix = (step.names, None) if step.names else (None, ORDERS)
+        settled = self._settled_exports(client, step.names)
         try:
             if step.wait == 0:
                 claim = await client.try_any(names, prefix=prefix, ttl=step.ttl, metadata=program.who)
@@ -114,12 +116,22 @@ class Claims(Recipe):
                 await self.under(program, claim, partial(self._work, program, step, claim, called))
         except holdfast.InvalidArgument as error:
             # SDK 0.4.0 cannot follow a name to its new group (docs/operations/compatibility.md, While slots move).
-            has_moved = any(slot_of(TENANT, name) in self.watch.exported for name in step.names)
-            if not (self.plan.old_claims and has_moved and WRONG_GROUP in str(error)):
+            crossed_move = any(self.watch.exports[slot_of(TENANT, name)] > settled[name] for name in step.names)
+            if not (self.plan.old_claims and crossed_move and WRONG_GROUP in str(error)):
                 raise
             self.reached("old claim crossed a move")
         finally:
             self.watch.ended[program.who] = program.process
+
+    def _settled_exports(self, client: holdfast.Client, names: Iterable[str]) -> Counter[str]:
+        """Count the exports of each name's slot. The count is 0 unless the client knows which group has the slot."""
+        core, watch = client._link.core, self.watch
+        settled: Counter[str] = Counter()
+        for name in names if core.ready else ():
+            slot = slot_of(TENANT, name)
+            if slot not in watch.in_transit and core.group_of(name).number == watch.owners[slot]:
+                settled[name] = watch.exports[slot]
+        return settled
 
     async def _work(self, program: Program, step: Step, claim: holdfast.Claim, called: float, ask: Ask) -> None:
         """Process a claim. ``number`` 0 leaves the work undone, 2 calls ``done`` without waiting, and 3 offers it
