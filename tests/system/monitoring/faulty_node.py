@@ -13,6 +13,7 @@ from typing import Any
 
 from holdfast_shard.__main__ import main
 from holdfast_shard.machine import LockMachine
+from holdfast_shard.node.old_copies import WriteNumbers
 from holdfast_shard.raft import append_file
 from holdfast_shard.raft.log import Durability
 
@@ -72,6 +73,12 @@ def skip_entries(switch: Path) -> None:
     LockMachine._apply = skipping
 
 
+def overlook_old_copies(switch: Path) -> None:
+    """Act as if no node had heard a later write number. Nodes otherwise refuse an old copy once they have."""
+    is_behind = WriteNumbers.is_behind
+    WriteNumbers.is_behind = lambda self, identity, number: not switch.exists() and is_behind(self, identity, number)
+
+
 def advance_clock(switch: Path) -> None:
     wall = time.time
     time.time = lambda: wall() + (60 if switch.exists() else 0)
@@ -83,6 +90,7 @@ if __name__ == "__main__":
     delay_every_sync(switches / "slow node")
     slow_down_applying(switches / "slow apply")
     skip_entries(switches / "skip an entry")
+    overlook_old_copies(switches / "overlook old copies")
     advance_clock(switches / "wrong clock")
     del sys.argv[1:5]
     sys.exit(main())

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import shutil
 
 import pytest
@@ -61,7 +62,9 @@ def test_alerts_fire_for_diverged_replica_and_restore_from_backup(cluster: Watch
     data, backup = cluster.directory / f"node-{node}", cluster.root / "backup"
     with cluster.killed(node):
         shutil.copytree(data, backup)
-    with cluster.expecting("HoldfastReplicasDisagree", "HoldfastReplicaLostEntries"):
+    with cluster.expecting("HoldfastReplicasDisagree", "HoldfastReplicaLostEntries"), contextlib.ExitStack() as faults:
+        for each in NODES:
+            faults.enter_context(cluster.fault(each, "overlook old copies"))
         with cluster.fault(node, "skip an entry"):
             cluster.fires("HoldfastReplicasDisagree", group=1)
             cluster.status_says(1, "differ at index")
