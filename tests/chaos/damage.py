@@ -8,6 +8,7 @@ import random
 import shutil
 import subprocess
 import tempfile
+import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
@@ -19,6 +20,7 @@ from holdfast_shard.raft.segments import HEADER, HEADER_BYTES, is_whole
 DISK_BYTES: Final = 64 << 20
 LEFT_BYTES: Final = 64 << 10
 FILL_STEP_BYTES: Final = 1 << 20
+FILL_TIMEOUT_S: Final = 30.0
 TORN_BYTES_MAX: Final = 5000
 
 
@@ -63,10 +65,12 @@ def small_disk(at: Path) -> Iterator[None]:
 
 def fill(directory: Path) -> Path:
     """Fill the file system until 64 KiB remain, and return the path of the filler file."""
-    ballast = directory / "ballast"
+    ballast, deadline = directory / "ballast", time.monotonic() + FILL_TIMEOUT_S
     with ballast.open("wb", buffering=0) as file:
         # The node keeps writing, so the free space shrinks between a look at it and the write.
         while (spare := shutil.disk_usage(directory).free - LEFT_BYTES) > 0:
+            if time.monotonic() > deadline:
+                raise TimeoutError(f"{directory} still has {spare} bytes to fill after {FILL_TIMEOUT_S:g} s")
             try:
                 file.write(bytes(min(spare, FILL_STEP_BYTES)))
             except OSError as error:
