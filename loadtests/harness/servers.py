@@ -127,15 +127,6 @@ class Server:
         return "".join(f"\n  {line}" for line in lines)
 
 
-def free_ports(count: int) -> list[int]:
-    """Return distinct ports on 127.0.0.1 that were free a moment ago."""
-    probes = [socket.create_server(("127.0.0.1", 0)) for _ in range(count)]
-    ports = [probe.getsockname()[1] for probe in probes]
-    for probe in probes:
-        probe.close()
-    return ports
-
-
 def query(port: int, request: bytes, timeout_s: float = 2.0) -> bytes:
     """Send a command in a server's text protocol, and return up to 64 KiB of the response. Raises OSError."""
     with socket.create_connection(("127.0.0.1", port), timeout_s) as stream:

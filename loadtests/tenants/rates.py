@@ -24,8 +24,8 @@ import uvloop
 from rich.table import Table
 
 import holdfast
+from holdfast.cluster.forming import free_ports
 from holdfast.errors import HoldfastError, Throttled
-from loadtests.harness.servers import free_ports
 from loadtests.harness.tables import numbers, show, table_of
 
 RATE, BURST = 1500, 3000

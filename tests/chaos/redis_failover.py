@@ -27,8 +27,9 @@ from holdfast.cluster import Guardian, Shape
 from holdfast.errors import HoldfastError
 from loadtests.compare.peers.redis import serves
 from loadtests.harness.leaders import leader_of
-from loadtests.harness.servers import Server, free_ports
+from loadtests.harness.servers import Server
 from loadtests.harness.tables import numbers, show, table_of
+from tests.support.ports import free_ports
 
 from .cluster import NODES, ChaosCluster
 from .events import REDIS_PY, now

@@ -9,7 +9,8 @@ from dataclasses import replace
 from functools import partial
 from typing import Any, ClassVar
 
-from loadtests.harness.servers import Server, free_ports
+from holdfast.cluster.forming import free_ports
+from loadtests.harness.servers import Server
 
 from .base import Fault, Kind, Peer, PeerFailed, Shape, Target
 

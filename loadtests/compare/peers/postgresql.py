@@ -7,7 +7,8 @@ import shutil
 import subprocess
 from pathlib import Path
 
-from loadtests.harness.servers import Server, free_ports
+from holdfast.cluster.forming import free_ports
+from loadtests.harness.servers import Server
 
 from .base import Kind, Peer, PeerFailed, Target
 

@@ -5,7 +5,8 @@ from __future__ import annotations
 import shutil
 from typing import ClassVar
 
-from loadtests.harness.servers import Server, free_ports, query
+from holdfast.cluster.forming import free_ports
+from loadtests.harness.servers import Server, query
 
 from .base import Kind, Peer, Shape, Target
 

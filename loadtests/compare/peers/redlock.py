@@ -5,7 +5,7 @@ from __future__ import annotations
 from functools import partial
 from typing import ClassVar
 
-from loadtests.harness.servers import free_ports
+from holdfast.cluster.forming import free_ports
 
 from .base import Kind, Peer, Target
 from .redis import redis_server, redis_version, serves

@@ -7,7 +7,8 @@ from dataclasses import replace
 from functools import partial
 from typing import ClassVar
 
-from loadtests.harness.servers import Server, free_ports, query
+from holdfast.cluster.forming import free_ports
+from loadtests.harness.servers import Server, query
 
 from .base import Fault, Kind, Peer, PeerFailed, Shape, Target
 
@@ -34,7 +35,7 @@ class ZooKeeper(Peer):
     title = "ZooKeeper, 3 servers"
     kinds = (LEAN, KAZOO_LOCK, KAZOO_ALONE)
     needs: ClassVar = {JAR: "zookeeper", "java": "default-jre-headless"}
-    warm_up_s = 40.0  # The JIT compiler needs this long. A cold server has half the throughput.
+    warm_up_s = 80.0  # The JIT compiler needs this long. A cold server has half the throughput.
     fails_over = replace(KAZOO_LOCK, name="kazoo Lock, at followers")
 
     def start(self) -> None:
