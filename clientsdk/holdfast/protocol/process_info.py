@@ -10,6 +10,7 @@ import os
 import re
 import socket
 import sys
+from functools import lru_cache
 from typing import Final
 
 from msgspec import Struct
@@ -68,7 +69,12 @@ def unpack_process(packed: bytes | str) -> ProcessInfo | None:
     """Return the sanitised description, or None if ``packed`` is empty or malformed."""
     if not 0 < len(packed) <= PACKED_BYTES_MAX:
         return None
-    fields = (packed if isinstance(packed, str) else packed.decode(errors="replace")).split("\t")
+    return _unpack(packed if isinstance(packed, str) else packed.decode(errors="replace"))
+
+
+@lru_cache(maxsize=1024)  # The search for secrets is slow, and a process usually appears in many rows.
+def _unpack(packed: str) -> ProcessInfo | None:
+    fields = packed.split("\t")
     if len(fields) != 3 or (pid := _pid_of(fields[1])) is None:
         return None
     return ProcessInfo(_clean(fields[0]), pid, _clean(fields[2])) or None
