@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from holdfast.core import call, read_channel, watch
 from holdfast.core.read_channel import ReadChannel
+from holdfast_router import conversions
 from holdfast_router.admission import priority
 from holdfast_router.admission.large_reads import LargeReads
 from holdfast_router.admission.priority import PriorityBudgets
@@ -54,6 +55,11 @@ MUTANTS = (
     Mutant(
         "large reads cost as much as small ones", Promise.IN_TURN,
         patch(LargeReads, "charge", lambda *_: None), (_processes("test_large_reads_throttle_reads_but_not_writes"),),
+    ),
+    Mutant(
+        "a large read is converted in one step", Promise.IN_TURN,
+        patch(conversions, "_holders_of", lambda item: 0),
+        (Selection(("tests/router/test_conversions.py",)),),
     ),
     Mutant(
         "a cancelled write is sent again", Promise.KEPT,

@@ -74,6 +74,7 @@ from holdfast.protocol.redis_keys import FOREVER, TYPE_NAMES
 from holdfast.protocol.tenants import Principal, Tenant
 
 from ..admission.limiter import AdminLimiter
+from ..conversions import Conversions
 from ..meta.client import NO_SLOT, InternalClient, MetadataClient, Place, detail_of, has_left, read_lock
 from .ordering import ordered_locks, ordered_sessions
 
@@ -103,6 +104,7 @@ class LockAdmin:
         scans: AdminLimiter,
     ) -> None:
         self._scans = scans
+        self._conversions = Conversions()
         self._internal = internal
         self._metadata = metadata
         self._state_before = state_before
@@ -123,7 +125,7 @@ class LockAdmin:
 
         async def read(group: int, options: Options) -> tuple[list[LockDetail], str]:
             page = await page_of(group, options)
-            return [_lock(view, tenant) for view in page.locks], page.cursor
+            return await self._conversions.each(lambda view: _lock(view, tenant), page.locks), page.cursor
 
         if request.order:
             if charged:
@@ -200,7 +202,8 @@ class LockAdmin:
 
         await asyncio.gather(*map(read, self._groups()))
         found.sort(key=lambda each: (-each.waited_ms, -each.waits - each.busy, each.lock.name))
-        return ContendedList(tenant.id, [_contended(each, tenant) for each in found[: request.limit]], sorted(missing))
+        locks = await self._conversions.each(lambda each: _contended(each, tenant), found[: request.limit])
+        return ContendedList(tenant.id, locks, sorted(missing))
 
     async def sessions(self, tenant: Tenant, request: ListSessions, *, charged: bool) -> SessionList:
         """Return one page of the tenant's sessions. ``charged`` has the same meaning as in :meth:`locks`."""

@@ -114,7 +114,7 @@ class AdminService:
 
     async def list_locks(self, caller: Caller, message: pb.ListTenantLocksRequest) -> pb.ListTenantLocksResponse:
         page = await self._ask(caller, translation.list_locks(message))
-        locks = [translation.lock_of(lock) for lock in page.locks]
+        locks = await self._operations.converted(caller, translation.lock_of, page.locks)
         return pb.ListTenantLocksResponse(
             locks=locks, next_page_token=page.cursor, incomplete_groups=page.incomplete_groups
         )
@@ -134,7 +134,7 @@ class AdminService:
         self, caller: Caller, message: pb.ListContendedLocksRequest
     ) -> pb.ListContendedLocksResponse:
         found = await self._ask(caller, translation.list_contended(message))
-        locks = [translation.contended_of(each) for each in found.locks]
+        locks = await self._operations.converted(caller, translation.contended_of, found.locks)
         return pb.ListContendedLocksResponse(locks=locks, missing_groups=found.missing_groups)
 
     async def list_deadlocks(self, caller: Caller, message: pb.ListDeadlocksRequest) -> pb.ListDeadlocksResponse:

@@ -61,7 +61,8 @@ class LockService:
 
     async def list(self, caller: Caller, message: pb.ListRequest) -> pb.ListResponse:
         page = await self._operations.list_locks(caller, translation.list_locks(message))
-        return pb.ListResponse(locks=[translation.lock_of(lock) for lock in page.locks], next_page_token=page.cursor)
+        locks = await self._operations.converted(caller, translation.lock_of, page.locks)
+        return pb.ListResponse(locks=locks, next_page_token=page.cursor)
 
     async def break_lock(self, caller: Caller, message: pb.ForceReleaseRequest) -> pb.ForceReleaseResponse:
         named = msgspec.structs.replace(caller, request=request_of(caller, message.request_id))
@@ -80,8 +81,9 @@ class LockService:
         operations = translation.batch(message)
         requests = [request_of(caller, _request_id(one)) for one in message.operations]
         results = await self._operations.batch(caller, operations, requests)
-        pairs = zip(operations.operations, results, strict=True)
-        return pb.BatchResponse(results=[_result(asked, result) for asked, result in pairs])
+        asked = iter(operations.operations)
+        converted = await self._operations.converted(caller, lambda result: _result(next(asked), result), results)
+        return pb.BatchResponse(results=converted)
 
 
 def _request_id(one: pb.BatchOperation) -> str:

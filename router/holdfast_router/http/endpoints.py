@@ -37,7 +37,7 @@ class BatchAnswer(Told, frozen=True, kw_only=True):
 
 
 async def answer_batch(operations: Operations, caller: Caller, asked: Batch) -> BatchAnswer:
-    return BatchAnswer(results=[_answer(result) for result in await operations.batch(caller, asked)])
+    return BatchAnswer(results=await operations.converted(caller, _answer, await operations.batch(caller, asked)))
 
 
 def _answer(result: Struct | HoldfastError) -> BatchResult:

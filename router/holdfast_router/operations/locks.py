@@ -37,6 +37,7 @@ from holdfast.protocol.names import check_name
 from holdfast.protocol.permissions import check_permission
 from holdfast.protocol.tenants import KeyRole
 
+from ..conversions import Conversions
 from ..sdk.connection import attribution
 from .callers import Caller
 from .holdings import ConnectionHolding, Holding
@@ -87,7 +88,9 @@ class LockOperations:
         secrets: HoldSecrets,
         leaders: Leaders = dict,
         formed_groups: int = 0,
+        conversions: Conversions | None = None,
     ) -> None:
+        self._conversions = conversions or Conversions()
         self._formed_groups = formed_groups
         self._leaders = leaders
         self._core_of = core_of
@@ -220,7 +223,7 @@ class LockOperations:
         answer = await ask(self._core_of(caller.tenant), Kind.GET, asked.name)
         if answer.status != Status.OK:
             raise _why_not(answer, asked.name, 0)
-        return lock_state(msgspec.convert(answer.detail, LockView))
+        return await self._conversions.one(lock_state, msgspec.convert(answer.detail, LockView))
 
     async def check(self, caller: Caller, asked: Check) -> Checked:
         name, token = self.named(caller, asked, KeyRole.READ)
@@ -242,7 +245,7 @@ class LockOperations:
             self._core_of(tenant), Kind.LIST, start, asked.limit, LockPage, lambda page: page.locks, self._leaders
         )
         cursor = self._signer.sign(tenant, CURSOR, following) if following is not None else ""
-        return LockList(locks=[lock_state(view) for _, view in views], cursor=cursor)
+        return LockList(locks=await self._conversions.each(lock_state, (view for _, view in views)), cursor=cursor)
 
     def _lock_id(self, caller: Caller, hold: Hold) -> str:
         return LockID(caller.tenant, hold.name, hold.token).text(self._signer.key(caller.tenant))

@@ -30,6 +30,7 @@ from ..admin.service import Administration
 from ..admission.decision import RateLimitStatus
 from ..admission.limiter import RateLimiter
 from ..admission.priority import PriorityBudgets
+from ..conversions import Conversions
 from ..dispatch.groups import Groups
 from ..sdk.listener import ClientListener
 from . import recipe_requests as recipe
@@ -84,6 +85,7 @@ function, which records the outcome."""
 
 A = TypeVar("A", bound=Struct)
 R = TypeVar("R")
+T = TypeVar("T")
 Taking = TypeVar("Taking", bound=Acquire)
 
 
@@ -135,8 +137,9 @@ class Operations:
         self._bulkheads = Bulkheads(groups, table, signer, self._admission, budgets)
         secrets = HoldSecrets(secret)
         self._leaders: Leaders = lambda: groups.leaders
+        self._conversions = Conversions()
         self._locks = LockOperations(
-            self._core_of, self._holding_core_of, signer, secrets, self._leaders, formed_groups
+            self._core_of, self._holding_core_of, signer, secrets, self._leaders, formed_groups, self._conversions
         )
         self._recipes = RecipeOperations(self._core_of, self._holding_core_of, self._locks, signer, secrets)
         self._sessions = SessionOperations(self._core_of, signer, quotas_of, self._leaders, formed_groups)
@@ -246,7 +249,7 @@ class Operations:
     async def watch(self, caller: Caller, asked: Watch) -> Shown:
         """Start a watch. Starting it is charged as one read."""
         watch = await self._admitted(caller, asked, self._begin_watch)
-        return Shown(watch, partial(self._admission.told, caller.tenant), self._leaders)
+        return Shown(watch, partial(self._admission.told, caller.tenant), self._leaders, self._conversions)
 
     async def _begin_watch(self, caller: Caller, asked: Watch) -> CoreWatch:
         return begin_watch(self._core_of(caller.tenant), caller, asked)
@@ -421,6 +424,17 @@ class Operations:
                 raise result
             results.append(result)
         return results
+
+    async def converted(self, caller: Caller, convert: Callable[[T], R], results: Iterable[T]) -> list[R]:
+        """Convert the results of a batch or a listing for an interface, without stalling other requests.
+
+        Cancelling the call undoes the caller's grants.
+        """
+        try:
+            return await self._conversions.each(convert, results)
+        except asyncio.CancelledError:
+            caller.told(False)
+            raise
 
     def forget(self, tenants: Iterable[int]) -> None:
         """Close the internal clients of tenants that were deleted."""

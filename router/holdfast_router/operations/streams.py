@@ -20,6 +20,7 @@ from holdfast.protocol.names import check_name
 from holdfast.protocol.permissions import check_permission
 from holdfast.protocol.tenants import KeyRole
 
+from ..conversions import Conversions
 from .callers import Caller
 from .holdings import LOOKS_PER_TTL, Holding, Lost
 from .local_link import Leaders
@@ -61,18 +62,32 @@ class Shown:
     tenant has too many watches.
     """
 
-    def __init__(self, watch: CoreWatch, told: Callable[[], None], leaders: Leaders = dict) -> None:
+    def __init__(
+        self,
+        watch: CoreWatch,
+        told: Callable[[], None],
+        leaders: Leaders = dict,
+        conversions: Conversions | None = None,
+    ) -> None:
         self._watch = watch
         self._told = told
         self._leaders = leaders
+        self._conversions = conversions or Conversions()
         self._missing: list[int] = []
+        self._unconverted: LockView | None = None
+        """The state that waits for its conversion. It is kept for the next call if this one is cancelled."""
 
     def __aiter__(self) -> Shown:
         return self
 
     async def __anext__(self) -> LockState | Coverage:
-        item = await self.next_view()
-        return item if isinstance(item, Coverage) else lock_state(item)
+        item = self._unconverted or await self.next_view()
+        if isinstance(item, Coverage):
+            return item
+        self._unconverted = item
+        state = await self._conversions.one(lock_state, item)
+        self._unconverted = None
+        return state
 
     async def next_view(self) -> LockView | Coverage:
         watch = self._watch

@@ -1,0 +1,133 @@
+"""A router converts large reads for HTTP and gRPC one lock at a time, and serves other requests in between."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from collections.abc import AsyncIterator
+from contextlib import AsyncExitStack, aclosing
+
+import pytest
+
+from holdfast.v1 import admin_pb2
+from holdfast.v1 import locks_pb2 as pb
+from holdfast_router.admin import locks as admin_locks
+from holdfast_router.conversions import HOLDERS_AT_ONCE_MAX
+from holdfast_router.grpc import admin_translation, translation
+from holdfast_router.grpc.admin import AdminService
+from holdfast_router.grpc.locks import LockService
+from holdfast_router.http import endpoints
+from holdfast_router.operations import locks, streams
+from holdfast_router.operations.requests import Acquire, AcquireOne, Batch, Get, GetOne, ReleaseOne, Watch
+from holdfast_router.process import Router
+from tests.router.routers import Node
+
+NAMES = ("doc/a", "doc/b", "doc/c")
+HOLDERS = HOLDERS_AT_ONCE_MAX + 1
+GETS = [GetOne(name=name) for name in NAMES]
+
+
+@pytest.fixture(autouse=True)
+async def _shared_locks(node: Node, router: Router) -> AsyncIterator[None]:
+    shares = [AcquireOne(name=name, mode="shared", ttl_ms=60_000) for name in NAMES] * HOLDERS
+    grants = await router.operations.batch(node.caller(router), Batch(operations=shares))
+    yield
+    releases = [ReleaseOne(lock_id=grant.lock_id) for grant in grants]
+    await router.operations.batch(node.caller(router), Batch(operations=releases))
+
+
+@pytest.fixture
+async def calls_per_iteration(monkeypatch):
+    """Return a function that starts to count the calls of a module's function in each iteration of the event loop."""
+    iteration = 0
+
+    async def count_iterations():
+        nonlocal iteration
+        while True:
+            iteration += 1
+            await asyncio.sleep(0)
+
+    def count(module, name):
+        calls, function = Counter(), getattr(module, name)
+
+        def counted(*arguments):
+            calls[iteration] += 1
+            return function(*arguments)
+
+        monkeypatch.setattr(module, name, counted)
+        return calls
+
+    counting = asyncio.create_task(count_iterations())
+    yield count
+    counting.cancel()
+
+
+async def test_http_batch_converts_one_lock_at_a_time(node: Node, router: Router, calls_per_iteration) -> None:
+    stages = [calls_per_iteration(locks, "lock_state"), calls_per_iteration(endpoints, "_answer")]
+    answer = await endpoints.answer_batch(router.operations, node.caller(router), Batch(operations=GETS))
+    found = [(each.result["name"], len(each.result["holders"])) for each in answer.results]
+    assert found == [(name, HOLDERS) for name in NAMES]
+    assert [list(calls.values()) for calls in stages] == [[1, 1, 1], [1, 1, 1]]
+
+
+async def test_grpc_batch_converts_one_lock_at_a_time(node: Node, router: Router, calls_per_iteration) -> None:
+    calls = calls_per_iteration(translation, "lock_of")
+    request = pb.BatchRequest(operations=[pb.BatchOperation(get=pb.GetRequest(name=name)) for name in NAMES])
+    response = await LockService(router.operations).batch(node.caller(router), request)
+    found = [(each.get.lock.name, len(each.get.lock.holders)) for each in response.results]
+    assert found == [(name, HOLDERS) for name in NAMES]
+    assert list(calls.values()) == [1, 1, 1]
+
+
+async def test_listing_converts_one_lock_at_a_time(node: Node, router: Router, calls_per_iteration) -> None:
+    stages = [calls_per_iteration(locks, "lock_state"), calls_per_iteration(translation, "lock_of")]
+    response = await LockService(router.operations).list(node.caller(router), pb.ListRequest(prefix="doc/"))
+    assert sorted((lock.name, len(lock.holders)) for lock in response.locks) == [(name, HOLDERS) for name in NAMES]
+    assert [list(calls.values()) for calls in stages] == [[1, 1, 1], [1, 1, 1]]
+
+
+async def test_admin_listing_converts_one_lock_at_a_time(node: Node, router: Router, calls_per_iteration) -> None:
+    stages = [calls_per_iteration(admin_locks, "_lock"), calls_per_iteration(admin_translation, "lock_of")]
+    request = admin_pb2.ListTenantLocksRequest(prefix="doc/")
+    response = await AdminService(router.operations).list_locks(node.caller(router), request)
+    assert sorted((lock.name, len(lock.holders)) for lock in response.locks) == [(name, HOLDERS) for name in NAMES]
+    assert [list(calls.values()) for calls in stages] == [[1, 1, 1], [1, 1, 1]]
+
+
+async def test_watches_convert_one_lock_at_a_time(node: Node, router: Router, calls_per_iteration) -> None:
+    calls = calls_per_iteration(streams, "lock_state")
+    async with AsyncExitStack() as closing:
+        watches = [await router.operations.watch(node.caller(router), Watch(name=NAMES[0])) for _ in range(3)]
+        for watch in watches:
+            await closing.enter_async_context(aclosing(watch))
+        states = await asyncio.gather(*map(anext, watches))
+    assert [len(state.holders) for state in states] == [HOLDERS] * 3
+    assert list(calls.values()) == [1, 1, 1]
+
+
+async def test_watch_loses_no_state_if_a_call_is_cancelled_while_it_waits_for_a_turn(
+    node: Node, router: Router
+) -> None:
+    async with aclosing(await router.operations.watch(node.caller(router), Watch(prefix="doc/"))) as watch:
+        names = set()
+        async with asyncio.timeout(30):
+            while len(names) < len(NAMES):
+                call = asyncio.ensure_future(anext(watch))
+                await asyncio.sleep(0)
+                call.cancel()
+                await asyncio.wait([call])
+                names.add((await anext(watch) if call.cancelled() else call.result()).name)
+    assert names == set(NAMES)
+
+
+async def test_cancelling_the_conversion_of_a_batch_undoes_its_grants(node: Node, router: Router) -> None:
+    operations, caller = router.operations, node.caller(router)
+    results = await operations.batch(caller, Batch(operations=[AcquireOne(name="mine", ttl_ms=60_000), *GETS]))
+    assert (await operations.get(node.caller(router), Get(name="mine"))).held
+    converting = asyncio.create_task(operations.converted(caller, repr, results))
+    await asyncio.sleep(0)
+    converting.cancel()
+    with pytest.raises(asyncio.CancelledError):
+        await converting
+    grant = await operations.acquire(node.caller(router), Acquire(name="mine", wait_ms=20_000))
+    assert grant.token > results[0].token
