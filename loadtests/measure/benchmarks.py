@@ -51,7 +51,7 @@ BENCHMARKS = {
         require_peers,
     ),
     "processes": Benchmark(
-        8,
+        11,
         "loadtests.compare --only-alone --peers holdfast redis etcd zookeeper --work-ms 0 --seconds 1 --warm-up 0.5",
         require_peers,
     ),
@@ -64,7 +64,7 @@ BENCHMARKS = {
     "agent": Benchmark(1, "loadtests.scale agent --seconds 10 --kills 15"),
     "reuse": Benchmark(0.5, "loadtests.scale reuse"),
     "sharding": Benchmark(0.7, "loadtests.scale sharding"),
-    "million": Benchmark(1.3, "loadtests.scale million"),
+    "million": Benchmark(3, "loadtests.scale million"),
     "rows": Benchmark(0.2, "loadtests.scale rows"),
     "sessions": Benchmark(0.7, "loadtests.scale sessions --seconds 20"),
     "expiring": Benchmark(0.5, "loadtests.scale expiring --rounds 3"),
@@ -80,9 +80,9 @@ BENCHMARKS = {
     "sets": Benchmark(0.4, "loadtests.recipes all --pools 5 100 --seconds 5"),
     "tree": Benchmark(0.2, "loadtests.recipes tree"),
     "leader": Benchmark(0.5, "loadtests.recipes leader --terminations 10 --kills 2"),
-    "two-holders": Benchmark(5, "tests.chaos.redis_failover --rounds 50"),
+    "two-holders": Benchmark(7, "tests.chaos.redis_failover --rounds 50"),
     "kills": Benchmark(
-        8,
+        5,
         "loadtests.elastic kill-controller kill-source kill-target kill-move-controller kill-move-source "
         f"kill-move-target --seconds 5 {RELEASED_SDKS}",
         unpack_releases,
