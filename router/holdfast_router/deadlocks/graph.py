@@ -120,16 +120,8 @@ def deadlocks(waits: Sequence[Wait], locks: Mapping[str, LockState]) -> list[Cyc
     """Return the cycles among the waits that cannot end even if all other holders release their locks."""
     stuck = {wait.id: wait for wait in waits if wait.name in locks and locks[wait.name].view.waiters}
     requests = {number: _Request(wait.name, wait.mode, wait.permits) for number, wait in stuck.items()}
-    relatives = _Relatives(locks)
-    while True:
-        pinned = _pinned(stuck.values(), locks)
-        blockers = {
-            request: _blockers(request, relatives.of(request), locks, pinned)
-            for request in {requests[number] for number in stuck}
-        }
-        if all(blockers.values()):
-            break
-        stuck = {number: wait for number, wait in stuck.items() if blockers[requests[number]]}
+    blockers = _lasting_blockers(stuck, requests, locks)
+    stuck = {number: wait for number, wait in stuck.items() if requests[number] in blockers}
     edges: dict[int | _Request, Sequence[int | _Request]] = {number: [requests[number]] for number in sorted(stuck)}
     for request, found in blockers.items():
         edges[request] = sorted({other for _, other in found})
@@ -144,7 +136,39 @@ def deadlocks(waits: Sequence[Wait], locks: Mapping[str, LockState]) -> list[Cyc
     return cycles
 
 
-_Pinned = Mapping[str, list[tuple[HolderView, list[int]]]]
+def _lasting_blockers(
+    waits: Mapping[int, Wait], requests: Mapping[int, _Request], locks: Mapping[str, LockState]
+) -> dict[_Request, list[tuple[str, int]]]:
+    """Return the blockers of each request that stays blocked when all waits that can end have ended.
+
+    A wait that ends frees its holds, so only the requests that those holds could block are checked again.
+    """
+    relatives, pinned = _Relatives(locks), _pinned(waits.values(), locks)
+    waits_of: defaultdict[_Request, list[int]] = defaultdict(list)
+    for number, request in requests.items():
+        waits_of[request].append(number)
+    affected: defaultdict[str, list[_Request]] = defaultdict(list)
+    for request in waits_of:
+        for name in relatives.of(request):
+            affected[name].append(request)
+    blockers: dict[_Request, list[tuple[str, int]]] = {}
+    unchecked = set(waits_of)
+    while unchecked:
+        ended: set[int] = set()
+        for request in unchecked:
+            blockers[request] = _blockers(request, relatives.of(request), locks, pinned)
+            if not blockers[request]:
+                del blockers[request]
+                ended.update(waits_of[request])
+        freed = {name for number in ended for name, _ in waits[number].holds if name in locks}
+        for name in freed:
+            holds = ((holder, [other for other in others if other not in ended]) for holder, others in pinned[name])
+            pinned[name] = [(holder, others) for holder, others in holds if others]
+        unchecked = {request for name in freed for request in affected[name] if request in blockers}
+    return blockers
+
+
+_Pinned = dict[str, list[tuple[HolderView, list[int]]]]
 """The holds that cannot be released, by lock name, each with the ids of the waits that prevent its release."""
 
 

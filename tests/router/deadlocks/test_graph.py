@@ -68,6 +68,18 @@ def test_many_waiters_for_one_lock_need_a_linear_number_of_edges(monkeypatch):
     assert max(sizes) <= 3 * len(numbers)
 
 
+def test_chain_of_waits_that_can_end_needs_a_linear_number_of_checks(monkeypatch):
+    checks, blockers = [], graph._blockers
+    monkeypatch.setattr(graph, "_blockers", lambda *arguments: checks.append(1) or blockers(*arguments))
+    numbers = range(1, 201)
+    ring = [wait(number, str(number % len(numbers) + 1), (str(number), number)) for number in numbers]
+    locks = {str(number): lock(number) for number in numbers}
+
+    assert [len(cycle) for cycle in graph.deadlocks(ring, locks)] == [len(ring)]
+    assert graph.deadlocks(ring, locks | {"1": lock(1, waiters=0)}) == []
+    assert len(checks) <= 3 * len(ring)
+
+
 def test_cycles_of_random_graphs_are_the_sets_of_mutually_reachable_nodes():
     rng = random.Random(1)
     for _ in range(200):
