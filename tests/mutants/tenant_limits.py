@@ -62,6 +62,10 @@ MUTANTS = (
         (Selection(("tests/router/test_conversions.py",)),),
     ),
     Mutant(
+        "a large response is repeated without a limit", Promise.IN_TURN,
+        patch(idempotency, "LARGE_COPY_EVERY_MS", 0), (Selection(("tests/router/http/test_idempotency.py",)),),
+    ),
+    Mutant(
         "a cancelled write is sent again", Promise.KEPT,
         patch(ReadChannel, "_drop_abandoned", lambda self: None), (_ORDER,),
     ),

@@ -48,6 +48,11 @@ _ENTRY_BYTES: Final = 1024
 _DECODED_FACTOR: Final = 4
 """The ratio of a response's size in memory to its encoded size. A fixed overhead of ``_ENTRY_BYTES`` is added for each
 response."""
+LARGE_ANSWER_BYTES: Final = 256 << 10
+LARGE_COPIES_AT_ONCE: Final = 2
+LARGE_COPY_EVERY_MS: Final = 1000
+"""The least time between two copies that get a large response, after the first ``LARGE_COPIES_AT_ONCE``. Copies do not
+count against any quota, but the router encodes the response for each of them."""
 UNDER_WAY_PER_TENANT_MAX: Final = 4_096
 """The per-tenant limit on idempotent requests in flight. They need their own limit because they keep running after
 their clients disconnect."""
@@ -62,7 +67,18 @@ _Outcome = Struct | HoldfastError
 
 
 class _Entry:
-    __slots__ = ("caller", "ended", "fingerprint", "is_told", "leaving", "listeners", "task")
+    __slots__ = (
+        "answered_ms",
+        "answers",
+        "caller",
+        "ended",
+        "fingerprint",
+        "is_told",
+        "leaving",
+        "listeners",
+        "size",
+        "task",
+    )
 
     def __init__(self, caller: Caller, fingerprint: bytes, task: asyncio.Task[_Outcome]) -> None:
         self.caller = caller
@@ -79,6 +95,27 @@ class _Entry:
         self.leaving: asyncio.TimerHandle | None = None
         """The timer that abandons the request. It runs while no client is waiting and none has received the
         response."""
+        self.size = 0
+        """The memory that the outcome takes, or 0 if it has not been computed."""
+        self.answers = 0
+        self.answered_ms = 0.0
+        """The number of attempts that were given the response, and the latest time at which one of them arrived."""
+
+    def size_of(self, outcome: _Outcome) -> int:
+        self.size = self.size or _size_of(outcome)
+        return self.size
+
+    def count_answer(self, answer: Struct, arrived_ms: float) -> None:
+        """Count an attempt that gets the response, or raise :class:`Overloaded` if a large one was just sent."""
+        is_early = self.answers >= LARGE_COPIES_AT_ONCE and arrived_ms < self.answered_ms + LARGE_COPY_EVERY_MS
+        if is_early and self.size_of(answer) > LARGE_ANSWER_BYTES:
+            error = Overloaded(
+                "this request has run, but its large response was just sent: try again", LARGE_COPY_EVERY_MS
+            )
+            error.definite = False
+            raise error
+        self.answers += 1
+        self.answered_ms = max(self.answered_ms, arrived_ms)
 
 
 @dataclass(frozen=True, slots=True)
@@ -130,7 +167,8 @@ class FirstAnswers:
         the request is abandoned after ``ABANDONED_S``: a waiter leaves its queue and a grant is released.
 
         Raises :class:`IdempotencyConflict` if the key was used for a different request, :class:`Overloaded` if the
-        tenant has too many requests in flight, and an authentication error if the API key becomes invalid meanwhile.
+        tenant has too many requests in flight or repeats one with a large response too often, and an authentication
+        error if the API key becomes invalid meanwhile.
         """
         self._forget_old(caller.arrived_ms)
         fingerprint = blake2b(operation.encode() + b"\0" + msgspec.msgpack.encode(asked), digest_size=16).digest()
@@ -147,6 +185,7 @@ class FirstAnswers:
             answer = await self._answer_of(entry)
             if isinstance(answer, HoldfastError):
                 raise _copy_of(answer)
+            entry.count_answer(answer, caller.arrived_ms)
         except BaseException:
             self._told(entry, False)
             raise
@@ -212,7 +251,7 @@ class FirstAnswers:
     def _ended(self, request: bytes, mine: _OfTenant, task: asyncio.Task[_Outcome]) -> None:
         outcome = None if task.cancelled() or task.exception() is not None else task.result()
         is_kept = outcome is not None and _is_kept(outcome if isinstance(outcome, HoldfastError) else None)
-        size = _size_of(outcome) if is_kept and outcome is not None else 0
+        size = self._entries[request].size_of(outcome) if is_kept and outcome is not None else 0
         mine.under_way -= 1
         mine.answered[request] = size
         mine.kept_bytes += size

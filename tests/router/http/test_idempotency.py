@@ -125,6 +125,25 @@ async def test_oversized_response_is_returned_but_not_cached() -> None:
     assert first_answers.knows(caller(1, "fits"))
 
 
+async def test_large_response_is_repeated_once_and_then_once_a_second() -> None:
+    first_answers, work = FirstAnswers(), large(2 * idempotency.LARGE_ANSWER_BYTES)
+    copies = [told(first_answers, caller(1, "a", at), "batch", work) for at in range(5)]
+    outcomes = await asyncio.gather(*copies, return_exceptions=True)
+    assert [type(outcome) for outcome in outcomes] == [First, First, Overloaded, Overloaded, Overloaded]
+    assert not outcomes[-1].definite
+    later = caller(1, "a", 4 + outcomes[-1].retry_after_ms)
+    assert (await told(first_answers, later, "batch", work)).answer == work.answer
+    with pytest.raises(Overloaded):
+        await told(first_answers, later, "batch", work)
+    assert work.times == 1
+
+
+async def test_small_response_is_repeated_without_a_limit() -> None:
+    first_answers, work = FirstAnswers(), large(idempotency.LARGE_ANSWER_BYTES // 2)
+    copies = await asyncio.gather(*(told(first_answers, caller(1, "a"), "batch", work) for _ in range(20)))
+    assert [copy.answer for copy in copies] == [work.answer] * 20
+
+
 async def test_full_cache_evicts_from_largest_tenant(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(idempotency, "KEPT_BYTES_MAX", 600_000)
     first_answers = FirstAnswers()
