@@ -1,8 +1,8 @@
 """Spreads the conversion of large reads over several iterations of the event loop.
 
-HTTP, gRPC and administration requests need each holder in their own form. One request can return 20,000 holders from
-each group. The limit on large reads only applies to the next request, and converting that many holders at once would
-stall all tenants for about a second.
+HTTP, gRPC and administration requests need each holder in their own form. One request can return tens of thousands of
+holders. The limit on large reads only applies to the next request, and converting that many holders at once would stall
+all tenants for about a second.
 """
 
 from __future__ import annotations
@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Iterable
 from typing import Final, TypeVar
+from weakref import WeakValueDictionary
 
 T = TypeVar("T")
 R = TypeVar("R")
@@ -19,31 +20,40 @@ HOLDERS_AT_ONCE_MAX: Final = 8
 
 
 class Conversions:
-    """A router's queue of large conversions. At most one of them runs in each iteration of the event loop."""
+    """Queues of large conversions. At most one of each tenant runs in each iteration of the event loop.
+
+    A conversion waits only for those of its own tenant, whose number the limits on concurrent calls bound.
+    """
 
     def __init__(self) -> None:
-        self._queue = asyncio.Lock()
+        self._queues: WeakValueDictionary[int, asyncio.Lock] = WeakValueDictionary()
+        self._is_closed = False
 
-    async def one(self, convert: Callable[[T], R], item: T) -> R:
+    async def one(self, tenant: int, convert: Callable[[T], R], item: T) -> R:
         """Convert an item. Wait for a turn first if it is a lock with many holders."""
         if _holders_of(item) > HOLDERS_AT_ONCE_MAX:
-            await self._turn()
+            await self._turn(tenant)
         return convert(item)
 
-    async def each(self, convert: Callable[[T], R], items: Iterable[T]) -> list[R]:
+    async def each(self, tenant: int, convert: Callable[[T], R], items: Iterable[T]) -> list[R]:
         """Convert the items in order, and wait for a turn whenever their holders add up to many."""
         results, holders = [], 0
         for item in items:
             holders += _holders_of(item)
             if holders > HOLDERS_AT_ONCE_MAX:
-                await self._turn()
+                await self._turn(tenant)
                 holders = 0
             results.append(convert(item))
         return results
 
-    async def _turn(self) -> None:
-        async with self._queue:
-            await asyncio.sleep(0)
+    def close(self) -> None:
+        """Stop taking turns, so that a batch can deliver its grants before the router closes its connections."""
+        self._is_closed = True
+
+    async def _turn(self, tenant: int) -> None:
+        if not self._is_closed:
+            async with self._queues.setdefault(tenant, asyncio.Lock()):
+                await asyncio.sleep(0)
 
 
 def _holders_of(item: object) -> int:

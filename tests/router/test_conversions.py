@@ -6,18 +6,20 @@ import asyncio
 from collections import Counter
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, aclosing
+from types import SimpleNamespace
 
 import pytest
 
+from holdfast.core import watch as core_watch
 from holdfast.v1 import admin_pb2
 from holdfast.v1 import locks_pb2 as pb
 from holdfast_router.admin import locks as admin_locks
-from holdfast_router.conversions import HOLDERS_AT_ONCE_MAX
+from holdfast_router.conversions import HOLDERS_AT_ONCE_MAX, Conversions
 from holdfast_router.grpc import admin_translation, translation
 from holdfast_router.grpc.admin import AdminService
 from holdfast_router.grpc.locks import LockService
 from holdfast_router.http import endpoints
-from holdfast_router.operations import locks, streams
+from holdfast_router.operations import local_link, locks, streams
 from holdfast_router.operations.requests import Acquire, AcquireOne, Batch, Get, GetOne, ReleaseOne, Watch
 from holdfast_router.process import Router
 from tests.router.routers import Node
@@ -103,6 +105,40 @@ async def test_watches_convert_one_lock_at_a_time(node: Node, router: Router, ca
         states = await asyncio.gather(*map(anext, watches))
     assert [len(state.holders) for state in states] == [HOLDERS] * 3
     assert list(calls.values()) == [1, 1, 1]
+
+
+async def test_change_reaches_many_watchers_over_several_iterations(
+    node: Node, router: Router, calls_per_iteration, monkeypatch
+) -> None:
+    async with AsyncExitStack() as closing:
+        watches = [await router.operations.watch(node.caller(router), Watch(name="watched")) for _ in range(3)]
+        for watch in watches:
+            await anext(await closing.enter_async_context(aclosing(watch)))
+        monkeypatch.setattr(local_link, "DELIVERED_BYTES_PER_TURN", 1)
+        calls = calls_per_iteration(core_watch, "decode_watched")
+        grant = await router.operations.acquire(node.caller(router), Acquire(name="watched"))
+        states = await asyncio.gather(*map(anext, watches))
+    assert [state.holders[0].token for state in states] == [grant.token] * 3
+    assert list(calls.values()) == [1, 1, 1]
+
+
+async def test_watchers_catch_up_after_their_link_was_too_far_behind(node: Node, router: Router, monkeypatch) -> None:
+    async with AsyncExitStack() as closing, asyncio.timeout(30):
+        watches = [await router.operations.watch(node.caller(router), Watch(name="behind")) for _ in range(3)]
+        for watch in watches:
+            await anext(await closing.enter_async_context(aclosing(watch)))
+        monkeypatch.setattr(local_link, "UNSENT_BYTES_MAX", 1)
+        grant = await router.operations.acquire(node.caller(router), Acquire(name="behind"))
+        states = await asyncio.gather(*map(anext, watches))
+    assert [state.holders[0].token for state in states] == [grant.token] * 3
+
+
+async def test_conversion_does_not_wait_for_those_of_another_tenant() -> None:
+    conversions, order = Conversions(), []
+    lock = SimpleNamespace(holders=range(HOLDERS))
+    tenants = [1] * 10 + [2]
+    await asyncio.gather(*(conversions.one(each, lambda _, each=each: order.append(each), lock) for each in tenants))
+    assert order.index(2) == 1
 
 
 async def test_watch_loses_no_state_if_a_call_is_cancelled_while_it_waits_for_a_turn(

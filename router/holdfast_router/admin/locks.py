@@ -125,7 +125,9 @@ class LockAdmin:
 
         async def read(group: int, options: Options) -> tuple[list[LockDetail], str]:
             page = await page_of(group, options)
-            return await self._conversions.each(lambda view: _lock(view, tenant), page.locks), page.cursor
+            return await self._conversions.each(
+                tenant.number, lambda view: _lock(view, tenant), page.locks
+            ), page.cursor
 
         if request.order:
             if charged:
@@ -202,7 +204,9 @@ class LockAdmin:
 
         await asyncio.gather(*map(read, self._groups()))
         found.sort(key=lambda each: (-each.waited_ms, -each.waits - each.busy, each.lock.name))
-        locks = await self._conversions.each(lambda each: _contended(each, tenant), found[: request.limit])
+        locks = await self._conversions.each(
+            tenant.number, lambda each: _contended(each, tenant), found[: request.limit]
+        )
         return ContendedList(tenant.id, locks, sorted(missing))
 
     async def sessions(self, tenant: Tenant, request: ListSessions, *, charged: bool) -> SessionList:

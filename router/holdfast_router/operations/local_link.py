@@ -20,7 +20,7 @@ from holdfast.core.saved import SavedGroup
 from holdfast.core.trace import TraceContext
 from holdfast.errors import Unavailable
 from holdfast.protocol.frames import Kind, Options, Status, encode
-from holdfast.protocol.limits import CLIENT_IDLE_MS
+from holdfast.protocol.limits import CLIENT_IDLE_MS, UNSENT_BYTES_MAX
 from holdfast.protocol.messages import GroupRole, Msg, SlotTable
 from holdfast.protocol.stream import Connection
 from holdfast.protocol.tenants import KeyRole, Principal
@@ -45,28 +45,48 @@ An older one is dropped without waiting for a sweep. If its tenant returns, the 
 """
 DROPPED_PER_TURN: Final = 100
 """The most links that a sweep drops before it lets the event loop do other work."""
+DELIVERED_BYTES_PER_TURN: Final = 256 << 10
+"""The bytes after which a link stops delivering messages and lets the event loop do other work."""
 
 
 class LocalConnection(Connection):
     """An in-process connection. Like a socket, it delivers messages in a later iteration of the event loop, so the core
-    is never re-entered."""
+    is never re-entered.
+
+    One change of a lock makes a message for each of its watchers, so delivery can take several iterations. The
+    connection is ``paused`` while too much is waiting, like a socket whose peer reads slowly.
+    """
 
     def __init__(self, core: ClientCore) -> None:
         super().__init__(lambda *_: None, lambda *_: None)
         self._core = core
-        self._inbox: list[tuple[int, int, int, bytes]] = []
+        self._inbox: deque[tuple[int, int, int, bytes]] = deque()
+        self._inbox_bytes = 0
+        self._is_scheduled = False
         self.peer = "local:0"
 
     def send(self, kind: int, group: int, request: int, body: bytes) -> None:
         if self.closed:
             return
-        if not self._inbox:
-            self._loop.call_soon(self._deliver)
         self._inbox.append((kind, group, request, body))
+        self._inbox_bytes += len(body)
+        self._schedule()
+
+    def _schedule(self) -> None:
+        self.paused = self._inbox_bytes > UNSENT_BYTES_MAX
+        if self._inbox and not self._is_scheduled:
+            self._is_scheduled = True
+            self._loop.call_soon(self._deliver)
 
     def _deliver(self) -> None:
-        inbox, self._inbox = self._inbox, []
-        for kind, group, request, body in inbox:
+        messages, size = [], 0
+        while self._inbox and size < DELIVERED_BYTES_PER_TURN:
+            messages.append(self._inbox.popleft())
+            size += len(messages[-1][3])
+        self._inbox_bytes -= size
+        self._is_scheduled = False
+        self._schedule()
+        for kind, group, request, body in messages:
             if not self._core.closed:
                 self._core.message(kind, group, request, body)
 

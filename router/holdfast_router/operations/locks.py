@@ -223,7 +223,7 @@ class LockOperations:
         answer = await ask(self._core_of(caller.tenant), Kind.GET, asked.name)
         if answer.status != Status.OK:
             raise _why_not(answer, asked.name, 0)
-        return await self._conversions.one(lock_state, msgspec.convert(answer.detail, LockView))
+        return await self._conversions.one(caller.tenant, lock_state, msgspec.convert(answer.detail, LockView))
 
     async def check(self, caller: Caller, asked: Check) -> Checked:
         name, token = self.named(caller, asked, KeyRole.READ)
@@ -245,7 +245,8 @@ class LockOperations:
             self._core_of(tenant), Kind.LIST, start, asked.limit, LockPage, lambda page: page.locks, self._leaders
         )
         cursor = self._signer.sign(tenant, CURSOR, following) if following is not None else ""
-        return LockList(locks=await self._conversions.each(lock_state, (view for _, view in views)), cursor=cursor)
+        locks = await self._conversions.each(tenant, lock_state, (view for _, view in views))
+        return LockList(locks=locks, cursor=cursor)
 
     def _lock_id(self, caller: Caller, hold: Hold) -> str:
         return LockID(caller.tenant, hold.name, hold.token).text(self._signer.key(caller.tenant))

@@ -431,7 +431,7 @@ class Operations:
         Cancelling the call undoes the caller's grants.
         """
         try:
-            return await self._conversions.each(convert, results)
+            return await self._conversions.each(caller.tenant, convert, results)
         except asyncio.CancelledError:
             caller.told(False)
             raise
@@ -444,5 +444,6 @@ class Operations:
 
     async def close(self) -> None:
         """Cancel the requests that are still waiting, and close the internal clients."""
+        self._conversions.close()
         await asyncio.gather(*(links.close() for links in self._all_links))
         self._admission.close()

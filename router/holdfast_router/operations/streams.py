@@ -85,7 +85,7 @@ class Shown:
         if isinstance(item, Coverage):
             return item
         self._unconverted = item
-        state = await self._conversions.one(lock_state, item)
+        state = await self._conversions.one(self._watch.core.tenant, lock_state, item)
         self._unconverted = None
         return state
 
