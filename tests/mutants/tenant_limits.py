@@ -63,7 +63,8 @@ MUTANTS = (
     ),
     Mutant(
         "a large response is repeated without a limit", Promise.IN_TURN,
-        patch(idempotency, "LARGE_COPY_EVERY_MS", 0), (Selection(("tests/router/http/test_idempotency.py",)),),
+        patch(idempotency._Entry, "take_answer", lambda self, answer: True),
+        (Selection(("tests/router/http/test_idempotency.py",)),),
     ),
     Mutant(
         "a cancelled write is sent again", Promise.KEPT,

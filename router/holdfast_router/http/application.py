@@ -16,7 +16,7 @@ from starlette.middleware.cors import CORSMiddleware
 from starlette.responses import HTMLResponse, Response, StreamingResponse
 from starlette.types import ASGIApp, Receive, Scope, Send
 
-from holdfast.errors import BadMessage, HoldfastError, Unavailable, after_a_change
+from holdfast.errors import BadMessage, HoldfastError, Overloaded, Unavailable, after_a_change
 from holdfast.protocol.tenants import OPERATOR, Principal
 from holdfast.servers.telemetry.metrics import MEDIA_TYPE, Instruments
 
@@ -370,7 +370,7 @@ class Application:
             was_cut_off = error is self._ended.get(task)  # Also true if another copy of the request ran the operation.
             definite = not was_cut_off or endpoint.is_taken_back(asked)
             definite &= not (caller.request and takes_from_holder(asked))
-            replayed = is_copy and not isinstance(error, IdempotencyConflict)
+            replayed = is_copy and not isinstance(error, IdempotencyConflict | Overloaded)
             return responses.refused(error, definite=definite, replayed=replayed)
         except HTTPException as error:
             return responses.of_http(error)

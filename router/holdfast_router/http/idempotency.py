@@ -99,23 +99,21 @@ class _Entry:
         """The memory that the outcome takes, or 0 if it has not been computed."""
         self.answers = 0
         self.answered_ms = 0.0
-        """The number of attempts that were given the response, and the latest time at which one of them arrived."""
+        """The number of attempts that were given the response, and the time when the last one got it."""
 
     def size_of(self, outcome: _Outcome) -> int:
         self.size = self.size or _size_of(outcome)
         return self.size
 
-    def count_answer(self, answer: Struct, arrived_ms: float) -> None:
-        """Count an attempt that gets the response, or raise :class:`Overloaded` if a large one was just sent."""
-        is_early = self.answers >= LARGE_COPIES_AT_ONCE and arrived_ms < self.answered_ms + LARGE_COPY_EVERY_MS
+    def take_answer(self, answer: Struct) -> bool:
+        """Count an attempt that gets the response and return True, or return False if a large one was just sent."""
+        now_ms = 1000 * asyncio.get_running_loop().time()
+        is_early = self.answers >= LARGE_COPIES_AT_ONCE and now_ms < self.answered_ms + LARGE_COPY_EVERY_MS
         if is_early and self.size_of(answer) > LARGE_ANSWER_BYTES:
-            error = Overloaded(
-                "this request has run, but its large response was just sent: try again", LARGE_COPY_EVERY_MS
-            )
-            error.definite = False
-            raise error
+            return False
         self.answers += 1
-        self.answered_ms = max(self.answered_ms, arrived_ms)
+        self.answered_ms = now_ms
+        return True
 
 
 @dataclass(frozen=True, slots=True)
@@ -185,7 +183,9 @@ class FirstAnswers:
             answer = await self._answer_of(entry)
             if isinstance(answer, HoldfastError):
                 raise _copy_of(answer)
-            entry.count_answer(answer, caller.arrived_ms)
+            if not entry.take_answer(answer):
+                self._on_refused(caller.tenant)
+                raise _sent_too_often()
         except BaseException:
             self._told(entry, False)
             raise
@@ -295,6 +295,12 @@ class FirstAnswers:
             if entry.leaving is not None:
                 entry.leaving.cancel()
                 entry.caller.told(False)
+
+
+def _sent_too_often() -> Overloaded:
+    error = Overloaded("the large response to this request was just sent to other attempts", LARGE_COPY_EVERY_MS)
+    error.definite = False
+    return error
 
 
 def _is_kept(error: HoldfastError | None) -> bool:

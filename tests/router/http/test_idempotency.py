@@ -125,16 +125,18 @@ async def test_oversized_response_is_returned_but_not_cached() -> None:
     assert first_answers.knows(caller(1, "fits"))
 
 
-async def test_large_response_is_repeated_once_and_then_once_a_second() -> None:
-    first_answers, work = FirstAnswers(), large(2 * idempotency.LARGE_ANSWER_BYTES)
-    copies = [told(first_answers, caller(1, "a", at), "batch", work) for at in range(5)]
+async def test_large_response_is_repeated_once_and_then_at_intervals(monkeypatch: pytest.MonkeyPatch) -> None:
+    refused: list[int] = []
+    first_answers, work = FirstAnswers(refused.append), large(2 * idempotency.LARGE_ANSWER_BYTES)
+    monkeypatch.setattr(idempotency, "LARGE_COPY_EVERY_MS", 60_000)
+    # These copies have arrived far apart, while the request was in flight.
+    copies = [told(first_answers, caller(1, "a", 100_000 * at), "batch", work) for at in range(5)]
     outcomes = await asyncio.gather(*copies, return_exceptions=True)
     assert [type(outcome) for outcome in outcomes] == [First, First, Overloaded, Overloaded, Overloaded]
     assert not outcomes[-1].definite
-    later = caller(1, "a", 4 + outcomes[-1].retry_after_ms)
-    assert (await told(first_answers, later, "batch", work)).answer == work.answer
-    with pytest.raises(Overloaded):
-        await told(first_answers, later, "batch", work)
+    assert refused == [1, 1, 1]
+    monkeypatch.setattr(idempotency, "LARGE_COPY_EVERY_MS", 0)
+    assert (await told(first_answers, caller(1, "a", 500_000), "batch", work)).answer == work.answer
     assert work.times == 1
 
 
