@@ -47,7 +47,7 @@ class Conversions:
         return results
 
     def close(self) -> None:
-        """Stop taking turns, so that a batch can deliver its grants before the router closes its connections."""
+        """Let no further conversion wait, so that batches deliver their grants before the router stops."""
         self._is_closed = True
 
     async def _turn(self, tenant: int) -> None:

@@ -340,6 +340,7 @@ class Router:
     async def close(self) -> None:
         if self._acceptor is not None:
             self._acceptor.close()
+        self.operations.conversions.close()
         await asyncio.gather(*(server.finish() for server in (self.http, self.resp) if server is not None))
         if self.grpc is not None:
             await self.grpc.close()

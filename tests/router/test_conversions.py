@@ -133,6 +133,18 @@ async def test_watchers_catch_up_after_their_link_was_too_far_behind(node: Node,
     assert [state.holders[0].token for state in states] == [grant.token] * 3
 
 
+async def test_many_watchers_of_a_large_lock_need_no_further_read(node: Node, router: Router, monkeypatch) -> None:
+    async with AsyncExitStack() as closing, asyncio.timeout(30):
+        watches = [await router.operations.watch(node.caller(router), Watch(name="large")) for _ in range(20)]
+        for watch in watches:
+            await anext(await closing.enter_async_context(aclosing(watch)))
+        monkeypatch.setattr(local_link, "UNSENT_BYTES_MAX", 8000)  # less than one body for each watcher
+        monkeypatch.setattr(core_watch, "Call", None)
+        await router.operations.acquire(node.caller(router), Acquire(name="large", metadata="m" * 1000))
+        states = await asyncio.gather(*map(anext, watches))
+    assert all(state.held for state in states)
+
+
 async def test_conversion_does_not_wait_for_those_of_another_tenant() -> None:
     conversions, order = Conversions(), []
     lock = SimpleNamespace(holders=range(HOLDERS))

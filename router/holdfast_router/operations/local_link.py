@@ -47,6 +47,8 @@ DROPPED_PER_TURN: Final = 100
 """The most links that a sweep drops before it lets the event loop do other work."""
 DELIVERED_BYTES_PER_TURN: Final = 256 << 10
 """The bytes after which a link stops delivering messages and lets the event loop do other work."""
+MESSAGE_OVERHEAD_BYTES: Final = 128
+"""The memory that a waiting message takes without its body."""
 
 
 class LocalConnection(Connection):
@@ -54,13 +56,14 @@ class LocalConnection(Connection):
     is never re-entered.
 
     One change of a lock makes a message for each of its watchers, so delivery can take several iterations. The
-    connection is ``paused`` while too much is waiting, like a socket whose peer reads slowly.
+    connection is ``paused`` while the waiting messages take too much memory, like a socket whose peer reads slowly.
     """
 
     def __init__(self, core: ClientCore) -> None:
         super().__init__(lambda *_: None, lambda *_: None)
         self._core = core
-        self._inbox: deque[tuple[int, int, int, bytes]] = deque()
+        self._inbox: deque[tuple[int, int, int, bytes, int]] = deque()
+        """The waiting messages, each with its memory. The messages to the watchers of a lock share one body."""
         self._inbox_bytes = 0
         self._is_scheduled = False
         self.peer = "local:0"
@@ -68,8 +71,10 @@ class LocalConnection(Connection):
     def send(self, kind: int, group: int, request: int, body: bytes) -> None:
         if self.closed:
             return
-        self._inbox.append((kind, group, request, body))
-        self._inbox_bytes += len(body)
+        is_shared = self._inbox and self._inbox[-1][3] is body
+        memory = MESSAGE_OVERHEAD_BYTES + (0 if is_shared else len(body))
+        self._inbox.append((kind, group, request, body, memory))
+        self._inbox_bytes += memory
         self._schedule()
 
     def _schedule(self) -> None:
@@ -81,9 +86,10 @@ class LocalConnection(Connection):
     def _deliver(self) -> None:
         messages, size = [], 0
         while self._inbox and size < DELIVERED_BYTES_PER_TURN:
-            messages.append(self._inbox.popleft())
-            size += len(messages[-1][3])
-        self._inbox_bytes -= size
+            kind, group, request, body, memory = self._inbox.popleft()
+            messages.append((kind, group, request, body))
+            size += MESSAGE_OVERHEAD_BYTES + len(body)
+            self._inbox_bytes -= memory
         self._is_scheduled = False
         self._schedule()
         for kind, group, request, body in messages:

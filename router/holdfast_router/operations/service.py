@@ -130,16 +130,18 @@ class Operations:
         """
         self._key_links = Links(listener, table, roles, self._uses, KEY_TIMEOUT_MS)
         """The internal clients for Redis commands, which have a shorter deadline."""
-        self._all_links = (self._links, self._holding_links, self._key_links)
+        self._watch_links = Links(listener, table, roles, self._uses)
+        """The internal clients for watches, so that a backlog of changes delays no other response."""
+        self._all_links = (self._links, self._holding_links, self._key_links, self._watch_links)
         self._admission = AdmissionGuard(limiter)
         self._read_refusal = read_refusal
         signer = TextSigner(secret)
         self._bulkheads = Bulkheads(groups, table, signer, self._admission, budgets)
         secrets = HoldSecrets(secret)
         self._leaders: Leaders = lambda: groups.leaders
-        self._conversions = Conversions()
+        self.conversions = Conversions()
         self._locks = LockOperations(
-            self._core_of, self._holding_core_of, signer, secrets, self._leaders, formed_groups, self._conversions
+            self._core_of, self._holding_core_of, signer, secrets, self._leaders, formed_groups, self.conversions
         )
         self._recipes = RecipeOperations(self._core_of, self._holding_core_of, self._locks, signer, secrets)
         self._sessions = SessionOperations(self._core_of, signer, quotas_of, self._leaders, formed_groups)
@@ -249,10 +251,11 @@ class Operations:
     async def watch(self, caller: Caller, asked: Watch) -> Shown:
         """Start a watch. Starting it is charged as one read."""
         watch = await self._admitted(caller, asked, self._begin_watch)
-        return Shown(watch, partial(self._admission.told, caller.tenant), self._leaders, self._conversions)
+        return Shown(watch, partial(self._admission.told, caller.tenant), self._leaders, self.conversions)
 
     async def _begin_watch(self, caller: Caller, asked: Watch) -> CoreWatch:
-        return begin_watch(self._core_of(caller.tenant), caller, asked)
+        check_tenant(caller.tenant)
+        return begin_watch(self._watch_links.core(caller.tenant), caller, asked)
 
     # Recipes.
 
@@ -431,7 +434,7 @@ class Operations:
         Cancelling the call undoes the caller's grants.
         """
         try:
-            return await self._conversions.each(caller.tenant, convert, results)
+            return await self.conversions.each(caller.tenant, convert, results)
         except asyncio.CancelledError:
             caller.told(False)
             raise
@@ -444,6 +447,5 @@ class Operations:
 
     async def close(self) -> None:
         """Cancel the requests that are still waiting, and close the internal clients."""
-        self._conversions.close()
         await asyncio.gather(*(links.close() for links in self._all_links))
         self._admission.close()

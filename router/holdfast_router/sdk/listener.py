@@ -450,7 +450,7 @@ class Routes:
             caller = self._routes.get((group, event.tenant, event.client))
             if caller is None:
                 continue
-            if caller.connection.paused:
+            if caller.connection.paused and not caller.is_router:
                 self._miss(caller, group)
             else:
                 by_caller.setdefault(caller, []).append(event)

@@ -25,11 +25,11 @@ from tests.router.routers import OTHER, Node
 
 
 def linked(router: Router) -> set[int]:
-    return {*router.operations._links._links, *router.operations._holding_links._links}
+    return {tenant for links in router.operations._all_links for tenant in links._links}
 
 
 def let_time_pass(router: Router) -> None:
-    for links in (router.operations._links, router.operations._holding_links) * 2:
+    for links in router.operations._all_links * 2:
         if links._timer is not None:
             links._timer.cancel()
             links._sweep()
