@@ -14,8 +14,8 @@ from holdfast import Conflict, OutcomeUnknown
 from holdfast.fencing import TokenTooOld, s3
 from tests.sdk.fencing.cutting_proxy import CuttingProxy, every_cut
 from tests.sdk.fencing.released import released_helper
-from tests.sdk.fencing.s3_server import BUCKET, connect
-from tests.sdk.fencing.s3_store import keys, server, store  # noqa: F401 - fixtures
+from tests.sdk.fencing.s3_server import BUCKET, connect, s3_server
+from tests.sdk.fencing.s3_store import MINIO, keys, server, store  # noqa: F401 - fixtures
 
 pytestmark = pytest.mark.long
 
@@ -79,6 +79,7 @@ OPERATIONS = {
 
 
 @pytest.mark.long
+@pytest.mark.parametrize("server", [pytest.param(s3_server, marks=pytest.mark.soak), MINIO], indirect=True)
 @pytest.mark.parametrize("retries", [0, 2])
 @pytest.mark.parametrize("next_holder", ["waits", "reads", "writes", "removes"])
 @pytest.mark.parametrize("operation", OPERATIONS)

@@ -54,11 +54,11 @@ def asgi_server(app: Any) -> Iterator[str]:
 
 
 @pytest.fixture
-def places(fenced: bool, postgresql_server: PostgreSQLServer, tmp_path: Path) -> Iterator[dict[str, str]]:
+def places(fenced: bool, runs: int, postgresql_server: PostgreSQLServer, tmp_path: Path) -> Iterator[dict[str, str]]:
     """The location of the total in each store."""
     places = {name: str(tmp_path / name) for name in ("files", "files, asyncio")}
     for number, library in enumerate(LIBRARIES):
-        database = f"stopped_{fenced:d}_{number}"
+        database = f"stopped_{fenced:d}_{runs}_{number}"
         places[library] = postgresql_server.url.replace("/postgres", f"/{database}")
         with closing(Session(postgresql_server.url)) as session:
             session(f"CREATE DATABASE {database}")
@@ -95,8 +95,9 @@ def do(process: subprocess.Popen[str], *step: object) -> Any:
     return json.loads(process.stdout.readline())
 
 
+@pytest.mark.parametrize("runs", [10, pytest.param(RUNS, marks=pytest.mark.soak)])
 @pytest.mark.parametrize("fenced", [True, False], ids=["fenced", "not fenced"])
-def test_suspended_holder_corrupts_only_unfenced_data(fenced: bool, places: dict[str, str]) -> None:
+def test_suspended_holder_corrupts_only_unfenced_data(fenced: bool, runs: int, places: dict[str, str]) -> None:
     wrong = dict.fromkeys(places, 0)
     with (
         local_cluster() as cluster,
@@ -104,7 +105,7 @@ def test_suspended_holder_corrupts_only_unfenced_data(fenced: bool, places: dict
         holder(places, fenced) as stopped,
         holder(places, fenced) as successor,
     ):
-        for run in range(RUNS):
+        for run in range(runs):
             token = do(stopped, "acquire", 0.2)
             expected = do(stopped, "read")
             stopped.send_signal(signal.SIGSTOP)
@@ -120,4 +121,4 @@ def test_suspended_holder_corrupts_only_unfenced_data(fenced: bool, places: dict
             for name, total in do(successor, "read").items():
                 wrong[name] += total != expected[name]
             do(successor, "release")
-    assert wrong == dict.fromkeys(places, 0 if fenced else RUNS)
+    assert wrong == dict.fromkeys(places, 0 if fenced else runs)
