@@ -52,7 +52,7 @@ async def main() -> None:
     async with (
         httpx.AsyncClient(base_url=url, headers=headers, timeout=None, trust_env=False) as http,
         grpc.aio.insecure_channel(os.environ["HOLDFAST_GRPC"], settings) as channel,
-        connect(f"redis://:{key}@{os.environ['HOLDFAST_RESP']}") as redis,
+        connect(os.environ["HOLDFAST_RESP_URL"]) as redis,
         asyncio.TaskGroup() as tasks,
     ):
         print(json.dumps({"worker": options.number}), flush=True)

@@ -99,7 +99,7 @@ def make(plan: Plan, progress: Callable[[Nemesis], None]) -> Report:
         fronts = {
             "HOLDFAST_HTTP_URL": cluster.http_url,
             "HOLDFAST_GRPC": cluster.grpc_address,
-            "HOLDFAST_RESP": cluster.resp_address,
+            "HOLDFAST_RESP_URL": cluster.resp_url,
         }
         workers = Workers(
             clients, cluster.guardian, cluster.urls, cluster.api_key, plan.seed, plan.callers, agents, fronts
