@@ -16,10 +16,9 @@ if TYPE_CHECKING:
     from .fronts import FrontLock
 
 LOCAL_TIMEOUT_S = 0.45
-"""The extra time after which the SDK ends a wait itself if the service has not reported a timeout.
-
-The lock may appear held until the SDK's cancellation arrives, so such a failure is not definite.
-"""
+"""The extra time after which the SDK ends a wait itself if the service has not reported a timeout."""
+LEASE_SHARE = 0.98
+"""The part of its TTL before which a lease cannot expire in the client."""
 
 
 @dataclass(slots=True, eq=False)
@@ -136,10 +135,8 @@ class Recorder:
             returned = now()  # before the token shows that it is held: this process may be stopped after that
             token, lock_id = lock.token, lock.id
         except LockTimeout as error:
-            # Not by the service's answer, but because none had come.
-            late = bool(wish.wait) and now() - began >= (wish.wait or 0.0) + LOCAL_TIMEOUT_S
-            left_behind = bool(self.agent) and not error.definite
-            self._failed(call, error, Outcome.UNKNOWN if late or left_behind else Outcome.FAILED)
+            is_open = ended_by_sdk(error, wish, now() - began) or (bool(self.agent) and not error.definite)
+            self._failed(call, error, Outcome.UNKNOWN if is_open else Outcome.FAILED)
             raise
         except BaseException as error:
             self._failed(call, error, Outcome.UNKNOWN if isinstance(error, Unavailable) else outcome_of(error))
@@ -230,6 +227,18 @@ class Recorder:
 
     def _failed(self, call: str, error: BaseException, outcome: Outcome) -> None:
         self.write(Returned(call, now(), outcome, type(error).__name__))
+
+
+def ended_by_sdk(error: LockTimeout, wish: Wish, waited_s: float) -> bool:
+    """Return whether the SDK may have ended a wait without a response, so that its cancellation is still on its way.
+
+    It does so when the response is overdue, or when the waiter's lease expires after the wait is over. The service
+    names the holder in its response, if there is one.
+    """
+    if not wish.wait:
+        return False
+    may_have_expired = not error.holder_token and waited_s >= LEASE_SHARE * wish.ttl
+    return may_have_expired or waited_s >= wish.wait + LOCAL_TIMEOUT_S
 
 
 def outcome_of(error: BaseException) -> Outcome:

@@ -309,3 +309,24 @@ def test_waiter_requeues_after_disconnect_longer_than_lease(world: World, peer: 
     world.settle()
     assert lock.state() == State.HELD
     assert world.counts()["waiters"] == 0
+
+
+def test_waiter_whose_lease_expires_as_its_wait_ends_releases_a_later_grant(
+    world: World, peer: Peer, other: Peer
+) -> None:
+    """The client ends the wait itself, sooner than it would while the lease lasts."""
+    first = held(other.lock(A, ttl_ms=60_000))
+    promise = peer.lock(A, ttl_ms=1010, wait_ms=1000).acquire()
+    world.flush()
+    world.step(200)  # The lease starts later in the group than in the client, so it also ends later.
+    world.deliver_up(peer)
+    world.deliver_down(peer)
+    peer.cut()
+    first.release()
+    world.pass_time(830)
+    assert isinstance(promise.error, LockTimeout)
+    assert not promise.error.holder_token
+    assert world.counts()["held"] == 1
+    peer.connect()
+    world.settle()
+    assert held(other.lock(A))
