@@ -34,13 +34,12 @@ class Meta:
         self.directory.adopt(meta_of())
         self.directory.beat(Beat(1, 1))
         self.metadata = MetadataClient(
-            InternalClient(self._submit, asyncio.get_running_loop().time),
+            InternalClient(self._submit, lambda: 1.0),  # No pause of the machine can use up a short wait.
             self.directory,
             self._draw,
             lambda: self.roles,
         )
         self._drawn = 0
-        self._created_at = asyncio.get_running_loop().time()
 
     def _draw(self, size: int) -> bytes:
         self._drawn += 1
@@ -49,8 +48,7 @@ class Meta:
     def _submit(self, group: int, batch: PendingBatch) -> None:
         (stamped,) = decode_group_request(b"\x91" + batch.body)
         assert (group, stamped.tenant, stamped.batch.kinds) == (0, 0, bytes([Kind.CHANGE]))
-        assert batch.arrived >= self._created_at
-        assert batch.deadline > self._created_at
+        assert batch.deadline > batch.arrived > 0
         self.got.append(decode_change(stamped.batch.options[0].change))
         reply = self.replies.pop(0)
         refusal = reply if isinstance(reply, Refusal) else None
