@@ -336,10 +336,11 @@ class Run:
             Bulkheads(self.plan.outage, self.watch, self.logs, self.nodes, self.routers, KEY).check(OPERATOR_KEY)
         deadline = world.now + SETTLED_S
         world.run(world.now + 1.0)
-        while (why := self.logs.settled(self.nodes)) is not None:
-            if world.now >= deadline:
-                world.violate(Violation("replicas agree", f"{SETTLED_S:g} s after the last operation: {why}"))
-            world.run(world.now + 0.5)
+        # Leaders keep appending ticks, which followers apply a heartbeat later. A check at fixed intervals could
+        # fall into that gap every time, so this one runs after each event.
+        if not world.run(deadline, lambda: self.logs.settled(self.nodes) is None):
+            why = self.logs.settled(self.nodes)
+            raise Violation("replicas agree", f"{SETTLED_S:g} s after the last operation: {why}")
         self.logs.compare_rows(self.nodes)
         if self.plan.restores:
             world.run(max(world.now, self.plan.faults_end + RECOVERED_S))

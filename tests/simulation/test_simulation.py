@@ -40,6 +40,11 @@ def test_acquire_that_times_out_is_not_blamed_for_a_hold_that_a_killed_agent_has
 
 
 @pytest.mark.long
+def test_replicas_agree_although_the_groups_tick_in_turn_every_half_second() -> None:
+    assert first_failure([61_557]) is None
+
+
+@pytest.mark.long
 def test_simulated_recipes_violate_no_guarantee() -> None:
     assert {recipe for seed in WITH_RECIPES for recipe in make_plan(seed).recipes} == set(RECIPE_STEPS)
     assert first_failure(WITH_RECIPES) is None
