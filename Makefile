@@ -111,7 +111,7 @@ monitoring: .venv/installed .venv/validators-installed  ## Test the alerts and d
 	PATH="$$PATH:/usr/sbin:$(CURDIR)/.venv/validators/bin" $(PYTEST) -n 3 --dist loadfile -m long tests/system/monitoring
 
 stores: .venv/installed  ## Run the long tests of the fencing helpers and the test kit (needs minio on PATH)
-	$(PYTEST) -n 3 --dist loadfile -m long tests/sdk/fencing tests/sdk/kit
+	$(PYTEST) -n 3 --dist loadfile -m 'long and not soak' tests/sdk/fencing tests/sdk/kit
 
 slow: .venv/installed  ## Run the remaining long tests, such as restarts, upgrades and older releases
 	$(PYTEST) -n 4 --dist worksteal -m 'long and not soak' $(addprefix --ignore=tests/,system/holders system/monitoring system/installation sdk/fencing sdk/kit)
