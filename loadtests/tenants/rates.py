@@ -45,7 +45,7 @@ class Processes:
     """The servers of the test: one node, three routers and one Redis."""
 
     def __init__(self, root: Path) -> None:
-        self.redis_port, node_port = free_ports(2)
+        self.redis_port, node_port = free_ports(2, reserve=True)
         self.redis = self.start_redis()
         cluster = root / "cluster"
         self._node_address = f"127.0.0.1:{node_port}"

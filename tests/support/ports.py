@@ -9,12 +9,13 @@ from __future__ import annotations
 import fcntl
 import os
 import socket
-import tempfile
 from pathlib import Path
 
-PORTS = range(10_000, 32_768, 8)
-"""The candidates. A router also listens on the ports that follow its own."""
-COUNTER = Path(tempfile.gettempdir(), f"holdfast-test-ports-{os.getuid()}")
+from holdfast.cluster import forming
+
+PORTS = range(10_000, forming.PORTS.start, 8)
+"""The candidates, which no local cluster chooses for a node. A router also listens on the ports that follow its own."""
+COUNTER = Path("/tmp", f"holdfast-test-ports-{os.getuid()}")  # not in TMPDIR, which may differ between test runs
 
 
 def free_ports(count: int) -> list[int]:

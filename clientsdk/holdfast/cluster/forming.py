@@ -22,6 +22,7 @@ PORTS = range(20_000, 32_000)
 """The ports for nodes. They are below the ephemeral range, so the port of a stopped node stays free."""
 
 FORM_TIMEOUT_S = 30.0
+RESERVE_TIMEOUT_S = 1.0
 _KNOWN = "local.json"
 
 
@@ -151,18 +152,32 @@ def _say(shape: Shape) -> str:
     return f"{shape.nodes} nodes, {shape.groups} groups, {shape.replicas} replicas"
 
 
-def free_ports(count: int) -> list[int]:
-    """Return ``count`` ports that are not in use on this machine. Raises :class:`ClusterError`."""
+def free_ports(count: int, *, reserve: bool = False) -> list[int]:
+    """Return ``count`` ports that are neither in use nor reserved on this machine. Raises :class:`ClusterError`.
+
+    With ``reserve``, no other call returns these ports for about a minute, so that clusters that start at the same time
+    do not choose the same one. Only a server that sets ``SO_REUSEADDR`` can listen on a reserved port.
+    """
     found: list[int] = []
     choices = random.SystemRandom().sample(PORTS, len(PORTS))
     for port in choices:
         with socket.socket() as probe:
-            probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
             try:
                 probe.bind(("127.0.0.1", port))
+                if reserve:
+                    _reserve(probe)
             except OSError:
                 continue
         found.append(port)
         if len(found) == count:
             return found
     raise ClusterError(f"fewer than {count} of the ports {PORTS.start} to {PORTS.stop} are free")
+
+
+def _reserve(bound: socket.socket) -> None:
+    """Leave a connection in the state TIME_WAIT on the socket's port, which makes a plain ``bind()`` fail."""
+    bound.settimeout(RESERVE_TIMEOUT_S)
+    bound.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)  # Linux needs this to let the server in later.
+    bound.listen()
+    with socket.create_connection(bound.getsockname(), RESERVE_TIMEOUT_S):
+        bound.accept()[0].close()  # The side that closes first enters TIME_WAIT.

@@ -376,7 +376,7 @@ class LocalCluster:
 
     def node_addresses(self, count: int) -> list[str]:
         """Return ``count`` addresses for new nodes. Override this to choose other local addresses."""
-        return [f"127.0.0.1:{port}" for port in free_ports(count)]
+        return [f"127.0.0.1:{port}" for port in free_ports(count, reserve=True)]
 
     def node_prefix(self, number: int) -> list[str]:
         """Return a wrapper command for node ``number``, which must exec the node. Subclasses may override this."""

@@ -32,7 +32,7 @@ class Etcd(Peer):
     fails_over = Kind("transaction, any member", "etcd_transaction", needs=NEEDS, waits=False)
 
     def start(self) -> None:
-        ports = free_ports(2 * MEMBERS)
+        ports = free_ports(2 * MEMBERS, reserve=True)
         self._clients, links = ports[:MEMBERS], ports[MEMBERS:]
         members = ",".join(f"m{number}=http://127.0.0.1:{port}" for number, port in enumerate(links))
         self.servers = [self._member(number, self._clients[number], links[number], members) for number in range(3)]

@@ -43,7 +43,7 @@ class PostgreSQL(Peer):
         return "" if program("initdb") else "servers missing: apt install postgresql"
 
     def start(self) -> None:
-        (self._port,) = free_ports(1)
+        (self._port,) = free_ports(1, reserve=True)
         # PostgreSQL refuses to run as root. Debian's package creates a user for it.
         user = "postgres" if os.geteuid() == 0 else None
         if user:

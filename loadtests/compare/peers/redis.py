@@ -44,7 +44,7 @@ class RedisInMemory(Peer):
     persistence: ClassVar[list[str]] = ["--appendonly", "no"]
 
     def start(self) -> None:
-        (self._port,) = free_ports(1)
+        (self._port,) = free_ports(1, reserve=True)
         self.servers = [redis_server(self, self._port, self.persistence)]
         self.servers[0].start()
         self.await_serving()

@@ -19,7 +19,7 @@ class Redlock(Peer):
     masters = 5
 
     def start(self) -> None:
-        self._ports = free_ports(self.masters)
+        self._ports = free_ports(self.masters, reserve=True)
         self.servers = [redis_server(self, port, ["--appendonly", "no"]) for port in self._ports]
         for server in self.servers:
             server.start()

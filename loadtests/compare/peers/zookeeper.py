@@ -39,7 +39,7 @@ class ZooKeeper(Peer):
     fails_over = replace(KAZOO_LOCK, name="kazoo Lock, at followers")
 
     def start(self) -> None:
-        ports = free_ports(3 * SERVERS)
+        ports = free_ports(3 * SERVERS, reserve=True)
         self._clients = ports[:SERVERS]
         links = zip(ports[SERVERS : 2 * SERVERS], ports[2 * SERVERS :], strict=True)
         members = [f"server.{number}=127.0.0.1:{one}:{other}" for number, (one, other) in enumerate(links, 1)]

@@ -14,8 +14,8 @@ from typing import Any
 
 import yaml
 
-from holdfast.cluster.forming import free_ports
 from tests.support import kubectl
+from tests.support.ports import free_ports
 
 from .infra import INFRA
 from .running import HOLDFAST

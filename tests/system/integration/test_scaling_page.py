@@ -9,7 +9,7 @@ import time
 import pytest
 
 from holdfast.cluster import LocalCluster, Shape
-from holdfast.cluster.forming import free_ports
+from tests.support.ports import free_ports
 
 from .examples import BIN, ROOT, blocks, run
 from .infra import replaced

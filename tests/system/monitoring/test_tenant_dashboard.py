@@ -23,10 +23,10 @@ import yaml
 import holdfast.sync
 from holdfast import HoldfastError
 from holdfast.cluster import LocalCluster, Shape
-from holdfast.cluster.forming import free_ports
 from holdfast.cluster.server_process import ServerProcess
 from loadtests.harness.leaders import leader_of
 from tests.support.optional import needs
+from tests.support.ports import free_ports
 from tests.system.integration.running import holdfast as command
 
 from .shipped import DOCS, MONITORING, output_of

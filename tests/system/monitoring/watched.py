@@ -19,8 +19,8 @@ import yaml
 
 from holdfast.cluster import LocalCluster, Shape
 from holdfast.cluster.certificates import ANY_NODE
-from holdfast.cluster.forming import free_ports
 from tests.chaos.proxy import Proxies
+from tests.support.ports import free_ports
 from tests.support.redis_server import RedisServer
 from tests.system.integration.running import HOLDFAST, holdfast
 
