@@ -11,10 +11,11 @@ import os
 import socket
 from pathlib import Path
 
-from holdfast.cluster import forming
+PORTS = range(10_000, 19_400, 8)
+"""The candidates. A router also listens on the ports that follow its own.
 
-PORTS = range(10_000, forming.PORTS.start, 8)
-"""The candidates, which no local cluster chooses for a node. A router also listens on the ports that follow its own."""
+Higher ports belong to the samples of released data and to the nodes of local clusters.
+"""
 COUNTER = Path("/tmp", f"holdfast-test-ports-{os.getuid()}")  # not in TMPDIR, which may differ between test runs
 
 
