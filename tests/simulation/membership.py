@@ -91,6 +91,8 @@ class Membership:
         self._disks: dict[int, SimDisk] = {}
         self._copies: dict[int, dict[int, _Copy]] = {}
         """The copies by node and group."""
+        self._lost: dict[int, dict[int, _Copy]] = {}
+        """The copies on each disk that an old copy has replaced, whose acknowledgements may still be in flight."""
         self.on_moment: Callable[[str, int, int], None] = lambda moment, group, node: None
         """A hook that is called with each of ``seeds.MOMENTS``, its group, and the node whose replica it concerns."""
 
@@ -130,6 +132,8 @@ class Membership:
         node, new = machine.number, []
         is_first = self._disks.get(node) is not machine.disk
         if is_first:
+            if machine.is_old_copy:
+                self._lost[node] = self._copies[node]
             self._disks[node] = machine.disk
             self._copies[node] = {group: _Copy() for group in self._groups}
         for group, copy in self._copies[node].items():
@@ -222,7 +226,7 @@ class Membership:
         group.last, group.level = (index, term), machine.level
         holders = {
             node
-            for node, copies in self._copies.items()
+            for node, copies in (*self._copies.items(), *self._lost.items())
             if (phase := copies[replica.group].phase)
             and _has(phase.replica, index, term, phase.replica.durability.index)
         }
@@ -278,7 +282,7 @@ class Membership:
     def _add_group(self, added: GroupLayout) -> None:
         first = VoterList(added.voters, added.index, 0)
         self._groups[added.group] = _Group(first, {first.index: first.voters}, level=HARDENED)
-        for copies in self._copies.values():
+        for copies in (*self._copies.values(), *self._lost.values()):
             copies[added.group] = _Copy()
         self._announce("group added", added.group, added.voters[:1])
 

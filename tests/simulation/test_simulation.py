@@ -45,6 +45,11 @@ def test_replicas_agree_although_the_groups_tick_in_turn_every_half_second() -> 
 
 
 @pytest.mark.long
+def test_acknowledgement_counts_although_an_old_copy_has_replaced_the_disk_since() -> None:
+    assert first_failure([63_744]) is None
+
+
+@pytest.mark.long
 def test_simulated_recipes_violate_no_guarantee() -> None:
     assert {recipe for seed in WITH_RECIPES for recipe in make_plan(seed).recipes} == set(RECIPE_STEPS)
     assert first_failure(WITH_RECIPES) is None
