@@ -50,6 +50,11 @@ def test_acknowledgement_counts_although_an_old_copy_has_replaced_the_disk_since
 
 
 @pytest.mark.long
+def test_acquire_ends_in_time_although_it_has_waited_for_a_lazy_release() -> None:
+    assert first_failure([64_741]) is None
+
+
+@pytest.mark.long
 def test_simulated_recipes_violate_no_guarantee() -> None:
     assert {recipe for seed in WITH_RECIPES for recipe in make_plan(seed).recipes} == set(RECIPE_STEPS)
     assert first_failure(WITH_RECIPES) is None

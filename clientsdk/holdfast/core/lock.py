@@ -216,13 +216,17 @@ class Hold(Grant):
         self.limit()
 
     def limit(self) -> None:
-        """Set a deadline for a delayed acquire: the end of the caller's wait, plus the timeout for a response."""
-        if self._wait_until_ms != inf:
-            late_ms = self.core.timeout_ms if self.wait_ms else 0
-            self.core.after(self._wait_until_ms + late_ms - self.core.clock(), partial(self._too_late, self._attempt))
+        """Set a deadline for a delayed acquire: the end of the caller's wait, plus the timeout for a response.
 
-    def _too_late(self, attempt: int) -> None:
-        if attempt == self._attempt and self.state is ASKED:
+        The deadline also applies to the later attempts of this acquire.
+        """
+        until_ms = self._wait_until_ms
+        if until_ms != inf:
+            late_ms = self.core.timeout_ms if self.wait_ms else 0
+            self.core.after(until_ms + late_ms - self.core.clock(), partial(self._too_late, until_ms))
+
+    def _too_late(self, until_ms: float) -> None:
+        if self.state is ASKED and until_ms == self._wait_until_ms:  # A later acquire has its own deadline.
             closed = ClientClosed("the client is closed") if self.core.closing else None
             self._fail(closed or self._out_of_time())
 
@@ -243,6 +247,10 @@ class Hold(Grant):
     def _retry_attempt(self, attempt: int) -> None:
         if attempt == self._attempt:
             self.retry()
+
+    @property
+    def attempt(self) -> int:
+        return self._attempt
 
     @property
     def wait_s(self) -> float | None:

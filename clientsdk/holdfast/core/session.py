@@ -66,19 +66,19 @@ class SessionCore:
             self.core.sessions[self.id] = self
         return found
 
-    def reopen(self, part: SessionPart, deferred: list[tuple[Hold, int]]) -> None:
+    def reopen(self, part: SessionPart, deferred: dict[Hold, int]) -> None:
         """Open a new lease in the shard group for the acquires that arrived while ``part`` was ending.
 
         ``part`` cannot be reused, because its state and pending responses refer to the old lease.
         """
         if self.closed or self.over or self.core.closing:
-            for hold, _ in deferred:
+            for hold in deferred:
                 hold.refuse(self.refusal())
             self.drop(part)
             return
         if self._parts.get(part.group.number) is part:
             del self._parts[part.group.number]
-        for hold, wait_ms in deferred:
+        for hold, wait_ms in deferred.items():
             self.ask(hold, wait_ms)
 
     def refusal(self) -> HoldfastError:
@@ -161,8 +161,8 @@ class SessionPart(LockLease):
     """
 
     __slots__ = (
-        "_deferred", "_ending", "_fetched_tokens", "_holds", "_losses", "_opening", "_out_of_share", "_unreleased",
-        "_users", "session",
+        "_deferred", "_ending", "_fetched_tokens", "_holds", "_losses", "_opening", "_out_of_share", "_overdue",
+        "_unreleased", "_users", "session",
     )  # fmt: skip
 
     def __init__(self, session: SessionCore, group: GroupClient) -> None:
@@ -177,7 +177,7 @@ class SessionPart(LockLease):
 
         The lease must outlast them, because ending it would pass their locks on at once.
         """
-        self._deferred: list[tuple[Hold, int]] = []
+        self._deferred: dict[Hold, int] = {}
         """The acquires that are waiting for the group to open this lease, each with its ``wait_ms``."""
         self._fetched_tokens: set[int] = set()
         self._losses: OrderedDict[int, tuple[int, Reason, str]] = OrderedDict()
@@ -190,6 +190,8 @@ class SessionPart(LockLease):
         self._out_of_share = 0
         """The number of OPENs that were rejected because the group's share of the session quota was exhausted."""
         self._ending = False
+        self._overdue = ""
+        """The error message for new acquires while an OPEN or END is still pending after its timeout."""
 
     @property
     def name(self) -> str:
@@ -214,10 +216,17 @@ class SessionPart(LockLease):
         if self.number and not self._ending:
             hold.issue(self.number, wait_ms)
             return
-        self._deferred.append((hold, wait_ms))
+        self._deferred[hold] = wait_ms
         hold.limit()
-        if not self._opening and not self._ending:
+        if self._overdue:
+            # The pending request does not time out a second time.
+            session.core.after(session.core.timeout_ms, partial(self._stop_waiting, hold, hold.attempt))
+        elif not self._opening and not self._ending:
             self._open()
+
+    def _stop_waiting(self, hold: Hold, attempt: int) -> None:
+        if self._overdue and hold in self._deferred and hold.attempt == attempt:
+            hold.refuse(self.session.refusal() if self.session.core.closing else Unavailable(self._overdue))
 
     def _open(self) -> None:
         self._opening = True
@@ -244,8 +253,8 @@ class SessionPart(LockLease):
         self.schedule()
         if sent_ms < self.group.runtime.jumped_ms:
             self.doubt()
-        deferred, self._deferred = self._deferred, []
-        for hold, wait_ms in deferred:
+        deferred, self._deferred = self._deferred, {}
+        for hold, wait_ms in deferred.items():
             if hold in self._users:
                 hold.issue(seq, wait_ms)
 
@@ -272,10 +281,10 @@ class SessionPart(LockLease):
             self._open()
 
     def _refuse_deferred(self, error: HoldfastError) -> None:
-        deferred, self._deferred = self._deferred, []
+        deferred, self._deferred = self._deferred, {}
         if not self._opening and not self._ending:
             self.session.drop(self)
-        for hold, _ in deferred:
+        for hold in deferred:
             if hold in self._users:
                 hold.refuse(error)
 
@@ -292,6 +301,7 @@ class SessionPart(LockLease):
     def detach(self, hold: Grant) -> None:
         assert isinstance(hold, Hold)
         self._users.pop(hold, None)
+        self._deferred.pop(hold, None)
         if hold.state is LOST:
             self._unreleased[hold] = self.until_ms
         others = tuple(other for other in self._holds.get(hold.token, ()) if other is not hold)
@@ -327,19 +337,23 @@ class SessionPart(LockLease):
         self, kind: int, status: int, token: int, deadline_ms: int, detail: Any, seq: int, sent_ms: float
     ) -> None:
         if kind == OPEN:
+            self._overdue = ""
             self._opened(status, deadline_ms, detail, seq, sent_ms)
         elif kind == END:
+            self._overdue = ""
             self._end_answered()
         elif not self._ending:
             super().answered(kind, status, token, deadline_ms, detail, seq, sent_ms)
 
     def failed(self, kind: int, error: HoldfastError) -> None:
+        is_pending = isinstance(error, OutcomeUnknown)
         if kind == OPEN:
             if isinstance(error, Rejected):
                 self._opening = False
                 self.group.opening.pop(self, None)
             else:
                 error = Unavailable(f"the session could not be opened: {error}")
+            self._overdue = str(error) if is_pending else ""
             self._refuse_deferred(error)
         elif kind == END:
             self.session.end_failed(error)
@@ -347,6 +361,7 @@ class SessionPart(LockLease):
                 self.group.runtime.after(RETRY_MS_MAX, self._end_again)
             if not isinstance(error, ClientClosed):
                 error = Unavailable(f"the session could not be reopened: {error}")
+            self._overdue = str(error) if is_pending else ""
             self._refuse_deferred(error)
         elif not self._ending:
             super().failed(kind, error)
@@ -437,10 +452,9 @@ class SessionPart(LockLease):
         self.group.writes.call(self, END, "", self.number)
 
     def _end_answered(self) -> None:
-        deferred, self._deferred = self._deferred, []
-        wanted = [(hold, wait_ms) for hold, wait_ms in deferred if hold in self._users]
-        if wanted:
-            self.session.reopen(self, wanted)
+        deferred, self._deferred = self._deferred, {}
+        if deferred:
+            self.session.reopen(self, deferred)
         else:
             self.session.drop(self)
 

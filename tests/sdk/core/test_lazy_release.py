@@ -6,10 +6,11 @@ import pytest
 
 from holdfast.core.delegated import DelegatedHold
 from holdfast.core.lock import State
-from holdfast.errors import ClientClosed
+from holdfast.errors import ClientClosed, LockTimeout, Unavailable
 from holdfast.protocol.errors import Code
 from holdfast.protocol.frames import Kind, Mode
 from holdfast.protocol.messages import Refusal
+from tests.sdk.core.refusals import accept, refuse
 from tests.sdk.service import name_in
 from tests.sdk.world import Lock, Peer, World, held
 
@@ -130,6 +131,38 @@ def test_acquire_does_not_overtake_a_rejected_release(
     world.pass_time(1000)
     assert (promise.error, lock.state()) == (None, State.HELD)
     world.check()
+
+
+@pytest.mark.parametrize(("wait_ms", "error"), [(0, Unavailable), (1000, LockTimeout)])
+@pytest.mark.parametrize("in_session", [False, True])
+def test_time_behind_a_release_counts_towards_the_deadline_of_an_acquire(
+    world: World, peer: Peer, in_session: bool, wait_ms: int, error: type[Exception]
+) -> None:
+    lock = released(peer.lock(A, 60_000, wait_ms, session=peer.session(60_000) if in_session else None))
+    refuse(world, Code.UNAVAILABLE)
+    world.pass_time(2000)
+    promise = lock.acquire()
+    world.pass_time(wait_ms + peer.core.timeout_ms - 100)
+    assert not promise.done()
+    world.pass_time(120)
+    assert isinstance(promise.error, error)
+    accept(world)
+    world.pass_time(2000)
+    assert world.counts()["held"] == 0
+
+
+def test_deadline_of_a_cancelled_acquire_does_not_end_the_next_one(world: World, peer: Peer) -> None:
+    lock = released(peer.lock(A, 60_000))
+    refuse(world, Code.UNAVAILABLE)
+    world.pass_time(20)
+    lock.acquire()
+    world.pass_time(4000)
+    lock.give_up()
+    promise = lock.acquire()
+    world.pass_time(2000)
+    accept(world)
+    world.pass_time(2000)
+    assert (promise.error, lock.state()) == (None, State.HELD)
 
 
 def test_acquire_that_is_cancelled_behind_a_release_is_never_sent(world: World, peer: Peer, other: Peer) -> None:

@@ -7,15 +7,17 @@ from random import Random
 
 import pytest
 
-from holdfast.core.lock import State
+from holdfast.core.lock import TICKET_GRACE_MS, State
 from holdfast.protocol.errors import Code
 from holdfast.protocol.frames import Event
 from holdfast.protocol.limits import CLIENT_IDLE_MS
 from holdfast.protocol.messages import Refusal
-from tests.sdk.world import Lock, Peer, Session, World
+from tests.sdk.world import Lock, Peer, Promise, Session, World
 from tests.support.sampling import mostly_long
 
 NAMES = [f"name-{n}" for n in range(6)]
+LATE_MS = 100.0
+"""How late the timer of a waiting acquire may fire."""
 REFUSALS = [
     Refusal(Code.NOT_LEADER, "no leader"),
     Refusal(Code.OUTCOME_UNKNOWN, "who knows"),
@@ -149,10 +151,39 @@ class Schedule:
             lock.give_up()
 
 
+class ReusingSchedule(Schedule):
+    """Also acquires a lock object again right after a cancellation or a lazy release, and checks each deadline."""
+
+    def __init__(self, seed: int) -> None:
+        super().__init__(seed)
+        self.deadlines: dict[Promise, float] = {}
+
+    def operate(self, peer: Peer) -> None:
+        lock = self.rng.choice(peer.locks) if peer.locks and self.rng.random() < 0.5 else None
+        if lock is None or lock.state() not in (State.HELD, State.ASKED, State.WAITING):
+            super().operate(peer)
+            return
+        if lock.state() == State.HELD:
+            lock.hold.release_lazily(self.rng.choice((0.0, 5.0)))
+            self.world.step(self.rng.choice((0, 5)))
+            self.world.flush()
+        else:
+            lock.give_up()
+        if lock.state() == State.IDLE:
+            promise = lock.acquire()
+            self.deadlines[promise] = self.world.now_ms + lock.hold.wait_ms + peer.core.timeout_ms + TICKET_GRACE_MS
+
+    def act(self) -> None:
+        super().act()
+        self.deadlines = {promise: due_ms for promise, due_ms in self.deadlines.items() if not promise.done()}
+        assert all(self.world.now_ms <= due_ms + LATE_MS for due_ms in self.deadlines.values()), "an acquire is overdue"
+
+
+@pytest.mark.parametrize("schedule", [Schedule, ReusingSchedule])
 @pytest.mark.parametrize("block", mostly_long(range(10)))
-def test_random_schedules_keep_invariants_and_leak_nothing(block: int) -> None:
+def test_random_schedules_keep_invariants_and_leak_nothing(block: int, schedule: type[Schedule]) -> None:
     for seed in range(block * 4, block * 4 + 4):
         try:
-            Schedule(seed).run(1500)
+            schedule(seed).run(1500)
         except AssertionError as error:
             raise AssertionError(f"seed {seed}: {error}") from error

@@ -2,13 +2,17 @@
 
 from __future__ import annotations
 
+import pytest
+
 from holdfast.core.lock import State
 from holdfast.errors import (
     AlreadyHeld,
     SessionLost,
+    Unavailable,
 )
 from holdfast.protocol.errors import Code
 from holdfast.protocol.frames import Kind, Reason
+from holdfast.protocol.limits import WAIT_MS_MAX
 from tests.sdk.core.refusals import accept, refuse
 from tests.sdk.service import name_in
 from tests.sdk.world import Peer, Promise, World, held
@@ -22,6 +26,19 @@ def test_session_opens_a_lease_in_a_shard_group_with_its_first_acquire_there(wor
         peer.lock(name, session=session).acquire()
     world.settle()
     assert world.kinds() == [Kind.OPEN, Kind.ACQUIRE, Kind.ACQUIRE, Kind.ACQUIRE]
+
+
+@pytest.mark.parametrize("reentrant", [False, True])
+def test_acquire_that_is_cancelled_and_repeated_while_the_session_opens_is_sent_once(
+    world: World, peer: Peer, reentrant: bool
+) -> None:
+    lock = peer.lock(A, session=peer.session(), reentrant=reentrant)
+    lock.acquire()
+    lock.give_up()
+    held(lock).release()
+    world.settle()
+    assert world.kinds() == [Kind.OPEN, Kind.ACQUIRE, Kind.RELEASE]
+    assert world.counts()["held"] == 0
 
 
 def test_empty_session_is_not_renewed(world: World, peer: Peer) -> None:
@@ -45,6 +62,36 @@ def test_acquire_reopens_a_session_in_a_group_where_it_is_ending(world: World, p
     lock.acquire()
     world.settle()
     assert lock.state() == State.HELD
+    world.pass_time(10_000)
+    assert lock.believed
+
+
+@pytest.mark.parametrize("pending", [Kind.OPEN, Kind.END])
+def test_each_acquire_times_out_while_a_request_of_its_session_is_overdue(
+    world: World, peer: Peer, pending: Kind
+) -> None:
+    lock = peer.register().lock(A, wait_ms=WAIT_MS_MAX, session=peer.session(ttl_ms=60_000))
+    if pending == Kind.END:
+        held(lock).release()
+        world.settle()
+    else:
+        lock.acquire()
+    while pending not in [kind for section in peer.sent for kind in section.kinds]:
+        world.step(20)
+        world.flush()
+    peer.cut()
+    world.pass_time(6000)
+    lock.acquire()
+    world.pass_time(4000)
+    lock.give_up()
+    for _ in range(2):
+        promise = lock.acquire()
+        world.pass_time(peer.core.timeout_ms - 100)
+        assert not promise.done()
+        world.pass_time(120)
+        assert isinstance(promise.error, Unavailable)
+    lock.acquire()
+    peer.connect()
     world.pass_time(10_000)
     assert lock.believed
 
