@@ -234,6 +234,17 @@ async def test_external_cancellation_takes_precedence_over_lock_loss(
     await stolen.release()
 
 
+@pytest.mark.parametrize("now", [False, True])
+async def test_lock_object_of_a_steal_does_not_steal_again(
+    client: holdfast.Client, other: holdfast.Client, now: bool
+) -> None:
+    stolen = await client.steal("a", now=now)
+    await stolen.release()
+    theirs = await other.lock("a").acquire()
+    assert not await stolen.acquire(blocking=False)
+    assert await theirs.owned()
+
+
 async def test_asyncio_timeout_around_or_inside_block_raises_timeout_error(client: holdfast.Client) -> None:
     with pytest.raises(TimeoutError):
         async with asyncio.timeout(0.02):

@@ -4,11 +4,16 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+from collections.abc import Awaitable
+from typing import TypeVar
 
 import pytest
 
 import holdfast
 from holdfast import AlreadyHeld, LockLost, LockTimeout, Reason
+from holdfast.testing import Simulation
+
+T = TypeVar("T")
 
 
 async def test_tasks_sharing_lock_object_acquire_in_arrival_order(client: holdfast.Client) -> None:
@@ -36,6 +41,26 @@ async def test_task_sharing_lock_object_times_out_after_wait(client: holdfast.Cl
         await asyncio.wait([other])
         assert isinstance(other.exception(), LockTimeout)
         assert lock.held
+
+
+@pytest.mark.parametrize("in_block", [False, True])
+@pytest.mark.parametrize("first", [{}, {"blocking": False}])
+async def test_failed_acquire_does_not_cancel_the_acquire_of_a_task_that_runs_before_it_resumes(
+    client: holdfast.Client, other: holdfast.Client, first: dict, in_block: bool
+) -> None:
+    theirs = await other.lock("{x}a").acquire()
+    lock = client.lock("{x}a", wait=0)
+
+    async def second() -> None:
+        await client.try_lock("{x}b", renew=False)  # One response ends this call, and then the first acquire.
+        with pytest.raises(LockTimeout):
+            await (lock.__aenter__() if in_block else lock.acquire())
+
+    tasks = [asyncio.create_task(second()), asyncio.create_task(lock.acquire(**first))]
+    ended, refused = await asyncio.wait_for(asyncio.gather(*tasks, return_exceptions=True), 10)
+    assert ended is None
+    assert refused is False if first else isinstance(refused, LockTimeout)
+    await theirs.release()
 
 
 async def test_tasks_sharing_semaphore_object_hold_permits_concurrently(client: holdfast.Client) -> None:
@@ -221,6 +246,234 @@ async def test_acquire_from_another_event_loop_is_rejected(client: holdfast.Clie
     await lock.release()
 
 
+async def within(seconds: float, depth: int, call: Awaitable[T]) -> T:
+    """Await the call under ``depth`` nested calls of ``wait_for``, each of which starts a task in Python 3.11."""
+    return await (call if depth == 0 else asyncio.wait_for(within(seconds, depth - 1, call), seconds))
+
+
+async def enter(lock: holdfast.Lock) -> int:
+    async with lock:
+        return lock.token
+
+
+@pytest.mark.parametrize("depth", [1, 2])
+@pytest.mark.parametrize("is_new", [False, True])
+async def test_lock_acquired_under_wait_for_cannot_be_entered_by_another_task(
+    client: holdfast.Client, depth: int, is_new: bool
+) -> None:
+    lock = client.lock("a", wait=0)
+    if not is_new:
+        await enter(lock)
+    await within(10, depth, lock.acquire())
+    token = lock.token
+    with pytest.raises(LockTimeout):
+        await asyncio.create_task(enter(lock))
+    assert await enter(lock) == token
+
+
+@pytest.mark.parametrize("depths", [(1, 1), (1, 2), (2, 1)])
+@pytest.mark.parametrize("is_copy", [False, True])
+@pytest.mark.parametrize(
+    "make", [lambda c: c.lock("a"), lambda c: c.semaphore("a", 1), lambda c: c.lock_all(["a", "b"])]
+)
+async def test_lock_acquired_under_wait_for_can_be_entered_under_wait_for(client, make, is_copy, depths) -> None:
+    async def work() -> None:
+        async with lock:
+            assert lock.held
+            assert (await client.get("a")).holders[0].token == holder.token
+
+    lock = make(client)
+    if is_copy:
+        neighbour = asyncio.create_task(lock(asyncio.sleep)(0))
+        await asyncio.sleep(0)
+    await within(10, depths[0], lock.acquire())
+    (holder,) = (await client.get("a")).holders
+    await within(10, depths[1], work())
+    assert not (await client.get("a")).held
+    if is_copy:
+        await neighbour
+
+
+async def test_older_worker_cannot_enter_the_grant_of_the_task_that_waits_for_it(client: holdfast.Client) -> None:
+    async def work() -> None:
+        await may_start.wait()
+        await enter(lock)
+
+    lock, may_start = client.lock("a", wait=0), asyncio.Event()
+    await asyncio.wait_for(lock.acquire(), 10)
+    await lock.release()
+    worker = asyncio.create_task(work())
+    await asyncio.wait_for(lock.acquire(), 10)
+    may_start.set()
+    with pytest.raises(LockTimeout):
+        await asyncio.wait_for(worker, 10)
+    await lock.release()
+
+
+@pytest.mark.parametrize(
+    "make",
+    [
+        lambda c: c.lock("a", shared=True),
+        lambda c: c.semaphore("a", 2),
+        lambda c: c.lock_all(["a", "b"], shared=True),
+        lambda c: c.claim_any(["a", "b"]),
+    ],
+)
+async def test_worker_that_can_get_its_own_grant_leaves_that_of_the_task_that_waits_for_it(client, make) -> None:
+    lock = make(client)
+    await asyncio.wait_for(lock.acquire(), 10)
+    await asyncio.wait_for(asyncio.create_task(lock(asyncio.sleep)(0)), 10)
+    assert lock.held
+    await lock.release()
+
+
+@pytest.mark.parametrize("turns", range(12))
+async def test_task_owns_a_lock_that_wait_for_returns_in_spite_of_a_cancellation(turns: int) -> None:
+    async def work() -> None:
+        await asyncio.wait_for(lock.acquire(), 10)
+        with pytest.raises(LockTimeout):
+            await asyncio.create_task(enter(lock))
+        await lock.release()
+
+    with Simulation():
+        client = await holdfast.connect()
+        lock = client.lock("a", wait=0)
+        await enter(lock)
+        task = asyncio.create_task(work())
+        for _ in range(turns):
+            await asyncio.sleep(0)
+        task.cancel()
+        with contextlib.suppress(asyncio.CancelledError):
+            await task
+
+
+async def test_acquire_that_is_cancelled_after_a_grant_and_a_loss_leaves_the_object_unused(
+    client: holdfast.Client,
+) -> None:
+    lock, me = client.lock("{x}a"), asyncio.current_task()
+
+    async def cancel() -> None:
+        await client.try_lock("{x}b", renew=False)  # One response ends this call, the acquire and the steal.
+        me.cancel()
+
+    async def steal() -> None:
+        await (await client.steal("{x}a", now=True)).release()
+
+    canceller = asyncio.create_task(cancel())
+    await asyncio.sleep(0)
+    thief = asyncio.create_task(steal())
+    with pytest.raises(asyncio.CancelledError):
+        await lock.acquire()
+    me.uncancel()
+    await asyncio.gather(canceller, thief)
+    assert await asyncio.create_task(lock.acquire()) is lock
+
+
+async def test_task_finds_its_grant_after_another_task_has_stopped_waiting(
+    client: holdfast.Client, other: holdfast.Client
+) -> None:
+    lock = client.lock("a")
+    await asyncio.wait_for(lock.acquire(), 10)
+    await lock.release()
+    theirs = await other.lock("a").acquire()
+    impatient = asyncio.create_task(enter(lock))
+
+    async def hand_over() -> None:
+        async with asyncio.timeout(10):
+            while (await other.get("a")).waiters < 2:
+                await asyncio.sleep(0.01)
+        impatient.cancel()
+        await theirs.release()
+
+    await asyncio.sleep(0)
+    helper = asyncio.create_task(hand_over())
+    await asyncio.wait_for(lock.acquire(), 10)
+    await helper
+    await lock.release()
+    assert not (await other.get("a")).held
+
+
+@pytest.mark.parametrize("depths", [(0, 1), (1, 0), (1, 1)])
+async def test_task_that_acquires_again_after_a_loss_refers_to_its_new_grant(
+    client: holdfast.Client, other: holdfast.Client, depths: tuple[int, int]
+) -> None:
+    pool = client.semaphore("pool", 3)
+    entered, ended = asyncio.Event(), asyncio.Event()
+
+    async def neighbour() -> None:
+        async with pool:
+            entered.set()
+            await ended.wait()
+
+    task = asyncio.create_task(neighbour())
+    await entered.wait()
+    await within(10, depths[0], pool.acquire())
+    await other.release(pool.id)
+    await within(10, depths[1], pool.acquire())
+    assert pool.held
+    await pool.release()
+    ended.set()
+    await task
+    assert not (await other.get("pool")).held
+
+
+@pytest.mark.parametrize("depths", [(0, 0), (0, 1), (1, 0), (1, 1), (2, 2)])
+@pytest.mark.parametrize("release", [lambda call: call, asyncio.shield, lambda call: asyncio.wait_for(call, 10)])
+@pytest.mark.parametrize("is_first", [False, True])
+async def test_worker_and_the_task_that_waits_for_it_each_release_their_own_permit(
+    client: holdfast.Client, depths: tuple[int, int], release, is_first: bool
+) -> None:
+    pool = client.semaphore("pool", 4)
+    entered, may_end = asyncio.Queue(), asyncio.Event()
+
+    async def tokens() -> set[int]:
+        return {holder.token for holder in (await client.get("pool")).holders}
+
+    async def hold(depth: int, meanwhile) -> None:
+        await within(10, depth, pool.acquire())
+        token = pool.token
+        entered.put_nowait(None)
+        await meanwhile()
+        before = await tokens()
+        await release(pool.release())
+        assert before - await tokens() == {token}
+
+    async def start_and_join() -> None:
+        await entered.get()
+        worker = asyncio.create_task(hold(depths[1], may_end.wait))
+        await entered.get()
+        may_end.set()
+        await asyncio.wait_for(worker, 10)
+
+    if not is_first:
+        done = asyncio.Event()
+        neighbour = asyncio.create_task(hold(0, done.wait))
+        await entered.get()
+    await hold(depths[0], start_and_join)
+    if not is_first:
+        done.set()
+        await neighbour
+
+
+async def test_recipe_keeps_its_owner_when_a_second_acquire_is_rejected(client: holdfast.Client) -> None:
+    claim = client.claim_any(["x", "y"])
+    entered, ended = asyncio.Event(), asyncio.Event()
+
+    async def neighbour() -> None:
+        async with claim:
+            entered.set()
+            await ended.wait()
+
+    task = asyncio.create_task(neighbour())
+    await entered.wait()
+    await asyncio.wait_for(claim.acquire(), 10)
+    with pytest.raises(AlreadyHeld):
+        await claim.acquire()
+    await claim.release()
+    ended.set()
+    await task
+
+
 async def test_lock_acquired_in_a_helper_task_belongs_to_the_task_that_awaited_it(client: holdfast.Client) -> None:
     lock = client.lock("a")
     for acquired in (asyncio.create_task(lock.acquire()), asyncio.wait_for(lock.acquire(), 5)):
@@ -231,3 +484,14 @@ async def test_lock_acquired_in_a_helper_task_belongs_to_the_task_that_awaited_i
             await asyncio.wait_for(lock.acquire(), 5)
         async with lock:
             pass
+
+
+async def test_worker_cannot_enter_the_job_run_of_the_task_that_waits_for_it() -> None:
+    with Simulation():
+        client = await holdfast.connect()
+        job = client.once("job", every=86_400)
+        await asyncio.wait_for(job.acquire(), 10)
+        with pytest.raises(holdfast.NotDue):
+            await asyncio.wait_for(asyncio.create_task(enter(job)), 10)
+        assert job.held
+        await job.release()

@@ -33,6 +33,19 @@ except holdfast.ClientClosed:
     assert await output_at(service.url, program) == "closed"
 
 
+async def test_lock_object_of_a_steal_does_not_steal_again(service: Service) -> None:
+    program = """
+import holdfast.sync
+
+with holdfast.sync.connect() as client:
+    stolen = client.steal("a", now=True)
+    stolen.release()
+    theirs = client.lock("a").acquire()
+    print(stolen.acquire(blocking=False), theirs.owned())
+"""
+    assert await output_at(service.url, program) == "False True"
+
+
 @pytest.mark.long
 async def test_client_preserves_signal_mask_of_program(service: Service) -> None:
     program = """

@@ -6,7 +6,7 @@ from collections.abc import Coroutine
 from typing import Any
 
 from holdfast._client import lock
-from holdfast._client.base_lock import BaseLock, without_steal
+from holdfast._client.base_lock import BaseLock
 from holdfast._transport.agent_tasks import AgentTasks, LinkWithAgent, TaskHold
 from holdfast._util.clock import boottime_ms
 from holdfast.core.lock import IDLE, RELEASING, Hold
@@ -50,11 +50,10 @@ class Lock(lock.Lock):
         old = self._hold
         if agent is not None and old.core is agent.core and old.state is IDLE:
             return
-        options = old.options if old.state is IDLE else without_steal(old.options)
         if agent is None:
-            self._hold = Hold(self._link.core, old.name, old.ttl_ms, old.wait_ms, options, None, True)
+            self._hold = Hold(self._link.core, old.name, old.ttl_ms, old.wait_ms, old.options, None, True)
         else:
-            self._hold = TaskHold(agent.core, old.name, old.ttl_ms, old.wait_ms, options, None, True)
+            self._hold = TaskHold(agent.core, old.name, old.ttl_ms, old.wait_ms, old.options, None, True)
 
     async def _take_or_fall_back(self, agent: AgentTasks, wait_ms: int | None) -> None:
         """Acquire through the agent. If it exits meanwhile, wait for the rest of the time through a router."""

@@ -74,8 +74,8 @@ class BaseLock(Shared[Taker]):
     """
 
     __slots__ = (
-        "__weakref__", "_callbacks", "_granted_ms", "_hold", "_is_lazy", "_is_named", "_is_new", "_link", "_lost",
-        "_released_by_id", "_wait_ms",
+        "__weakref__", "_asks", "_callbacks", "_granted_ms", "_hold", "_is_lazy", "_is_named", "_is_new", "_link",
+        "_lost", "_released_by_id", "_wait_ms",
     )  # fmt: skip
 
     _public_module: ClassVar[str]
@@ -93,6 +93,11 @@ class BaseLock(Shared[Taker]):
     ) -> None:
         self._taker = self._others = None
         self.handed_out = self.in_block = self._awaits_release = self._is_lazy = False
+        self._asks = False
+        """Whether a task or thread is inside an acquire of this object.
+
+        The hold of a failed acquire is idle before its caller has resumed and cleaned up.
+        """
         self._is_new = True
         """Whether a plain lock has never been asked to acquire, so that it has no earlier state to check or reset."""
         self._link = link
@@ -153,10 +158,9 @@ class BaseLock(Shared[Taker]):
     # Sharing.
 
     def _copy(self) -> Self:
-        """Return an unused lock object with the same arguments, except that it queues normally instead of stealing."""
+        """Return an unused lock object with the same arguments."""
         hold = self._hold
-        options = without_steal(hold.options)
-        other = type(self)(self._link, hold.name, hold.ttl_ms, self._wait_ms, options, hold.session, hold.renews)
+        other = type(self)(self._link, hold.name, hold.ttl_ms, self._wait_ms, hold.options, hold.session, hold.renews)
         other._is_lazy = self._is_lazy
         return other
 
@@ -178,7 +182,7 @@ class BaseLock(Shared[Taker]):
     def _reset(self) -> None:
         """Forget all grants and the tasks or threads that acquired them. The caller must replace the hold."""
         self._taker = self._others = self._lost = self._released_by_id = None
-        self.handed_out = self.in_block = self._is_named = self._awaits_release = False
+        self.handed_out = self.in_block = self._is_named = self._awaits_release = self._asks = False
 
     @property
     def _is_active(self) -> bool:
@@ -191,7 +195,7 @@ class BaseLock(Shared[Taker]):
 
         :meta private:
         """
-        return not self._is_active
+        return not (self._asks or self._is_active)
 
     @property
     def _is_granted(self) -> bool:
@@ -366,6 +370,7 @@ class BaseLock(Shared[Taker]):
 
     def _withdraw(self, hold: BackendHold, error: BaseException) -> None:
         """Clean up after an acquire that has failed or was interrupted."""
+        self._awaits_release = False  # The lock may have been granted and lost before the caller resumed.
         hold.give_up()
         self._note_own_hold(error, hold)
         if self._link.reporter is not None:
@@ -385,8 +390,17 @@ class BaseLock(Shared[Taker]):
 
     def _unused_hold(self) -> BackendHold:
         old = self._hold
-        options = without_steal(old.options)
-        return self._link.hold(old.core, old.name, old.ttl_ms, old.wait_ms, options, old.session, old.renews)
+        return self._link.hold(old.core, old.name, old.ttl_ms, old.wait_ms, old.options, old.session, old.renews)
+
+    def end_steal(self) -> None:
+        """Turn a lock that was just stolen into an ordinary held lock, whose later acquires wait for their turn.
+
+        :meta private:
+        """
+        hold = self._hold
+        assert hold.options is not None
+        hold.options = msgspec.structs.replace(hold.options, steal=False, now=False, reason="")
+        self.handed_out = True
 
     def abandon(self) -> None:
         """Cancel the acquire or release the lock without waiting, because the caller was interrupted or has ended.
@@ -563,10 +577,3 @@ class BaseLock(Shared[Taker]):
         if options is not None and options.mode == Mode.PERMITS:
             return f"{name!r} permits={options.permits}/{options.capacity}"
         return repr(name)
-
-
-def without_steal(options: Options | None) -> Options | None:
-    """Return ``options`` without the steal flags, so that the acquire queues normally."""
-    if options is None or not options.steal:
-        return options
-    return msgspec.structs.replace(options, steal=False, now=False, reason="")

@@ -325,7 +325,7 @@ class Client:
         lock = await new_steal(
             self._lock_class, self._link, name, ttl, wait, metadata, core, reason, now, renew
         ).acquire()
-        lock.handed_out = True
+        lock.end_steal()
         if now and self._agent is not None:
             await revoking.notify_of_steal(self._link, name, lock._hold.token, reason, self._agent)
         return lock

@@ -16,11 +16,12 @@ protects against that: the store must learn the newest token before the holder r
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import inspect
 import warnings
 import weakref
 from collections.abc import Callable, Coroutine
-from contextvars import ContextVar
+from contextvars import Context, ContextVar
 from functools import partial, wraps
 from itertools import islice
 from pathlib import Path
@@ -33,9 +34,9 @@ from holdfast._util.arguments import Seconds, wait_ms_of_call
 from holdfast.core.lock import IDLE, LOST, RELEASING, SessionOfLocks
 from holdfast.core.session import SessionCore
 from holdfast.errors import AlreadyHeld, HoldfastError, InvalidArgument, LockLost, LockTimeout
-from holdfast.protocol.frames import Options, Reason
+from holdfast.protocol.frames import Mode, Options, Reason
 
-from .base_lock import BaseLock, LostCallback, without_steal
+from .base_lock import BaseLock, LostCallback
 
 if TYPE_CHECKING:
     from holdfast._transport.base import Connector
@@ -43,6 +44,7 @@ if TYPE_CHECKING:
 P = ParamSpec("P")
 T = TypeVar("T")
 _Task = asyncio.Task[Any]
+_Callers = tuple[tuple[_Task, Context], ...]
 
 _OURS: Final = str(Path(__file__).parents[1])
 _release_waiter: Final = getattr(asyncio.tasks, "_release_waiter", None)
@@ -53,6 +55,8 @@ Later versions of Python use no helper task.
 _own_places: Final[ContextVar[tuple[weakref.ref[Any], ...]]] = ContextVar("holdfast places", default=())
 """The per-task copies of shared lock objects through which the current task, or one of its ancestors, has acquired."""
 _OWN_PLACES_MAX: Final = 16
+_helpers: Final[ContextVar[tuple[weakref.ref[_Task], ...]]] = ContextVar("holdfast helpers", default=())
+"""The latest helper tasks of ``wait_for`` that acquired a lock for the current task, or before it was created."""
 
 
 class Lock(BaseLock[_Task]):
@@ -67,7 +71,9 @@ class Lock(BaseLock[_Task]):
     the task that acquired the lock has ended, or if the lock came from ``try_lock`` or ``steal``.
     """
 
-    __slots__ = ("_behind", "_cancelled", "_cancelling", "_cancelling_behind", "_client", "_generator", "_task")
+    __slots__ = (
+        "_behind", "_callers", "_cancelled", "_cancelling", "_cancelling_behind", "_client", "_generator", "_task",
+    )  # fmt: skip
 
     _public_module = "holdfast"
     _link: Connector
@@ -93,6 +99,8 @@ class Lock(BaseLock[_Task]):
         generator."""
         self._behind: _Task | None = None
         """The task that continues with the lock after the task that acquired or entered it has ended."""
+        self._callers: _Callers = ()
+        """The tasks whose calls of ``wait_for`` ran the latest acquire."""
         self._cancelled = False
         self._cancelling = self._cancelling_behind = 0
         """The ``cancelling()`` counts of ``_task`` and ``_behind`` when the block was entered."""
@@ -122,9 +130,8 @@ class Lock(BaseLock[_Task]):
             return
         # The listener is the ``Session``, whose module imports this one.
         session = None if old.session is None else cast(Any, cast(SessionCore, old.session).listener).core
-        options = without_steal(old.options) if old.token else old.options
-        self._link, self._task, self._behind, self._cancelled = link, None, None, False
-        self._hold = link.hold(link.core, old.name, old.ttl_ms, self._wait_ms, options, session, old.renews)
+        self._link, self._task, self._behind, self._callers, self._cancelled = link, None, None, (), False
+        self._hold = link.hold(link.core, old.name, old.ttl_ms, self._wait_ms, old.options, session, old.renews)
         self._reset()
 
     # Sharing between tasks.
@@ -135,19 +142,81 @@ class Lock(BaseLock[_Task]):
     def _is_of(self, taker: _Task | None) -> bool:
         if taker is None or self._taker is None:
             return False
-        return self._taker is taker or (self._behind is taker and self._taker.done())
+        return self._taker is taker or (self._taker.done() and (self._behind is taker or self._caller is taker))
+
+    @property
+    def _caller(self) -> _Task | None:
+        """The task to which ``wait_for`` has returned the grant: the innermost caller that is still running."""
+        for task, _ in self._callers:
+            if not task.done():
+                return task
+        return None
 
     @property
     def _is_orphaned(self) -> bool:
-        return super()._is_orphaned and (self._behind is None or self._behind.done())
+        return super()._is_orphaned and (self._behind is None or self._behind.done()) and self._caller is None
+
+    @property
+    def _is_left(self) -> bool:
+        return self.handed_out or (super()._is_left and self._caller is None)
+
+    def _place(self, taker: _Task | None) -> Self:
+        """Reuse the task's lock object, even if one of its acquires runs in a helper task of ``wait_for``."""
+        others = self._others or {}
+        if taker is None or taker in others:
+            return super()._place(taker)
+        callers = _callers_of(taker)
+
+        def is_own(place: Self) -> bool:
+            return place._is_of(taker) or (any(place._is_of(task) for task, _ in callers) and not place._is_valid)
+
+        before = next((key for key, other in others.items() if is_own(other)), None)
+        if before is not None:
+            place = others[taker] = others.pop(before)
+        else:
+            place = self if is_own(self) else super()._place(taker)
+        place._taker = taker
+        return place
+
+    def _entrance(self, taker: _Task) -> Self:
+        """Let ``wait_for(work())`` enter the grant that its caller has from ``wait_for(lock.acquire())``.
+
+        A helper task looks like any other task that the caller awaits with ``wait_for``. It therefore gets the grant
+        only if it was created after the acquire, and if it would otherwise wait for its own caller.
+        """
+        for caller, _ in _callers_of(taker):
+            for place in self._places:
+                is_callers = place._caller is caller and place._is_of(caller) and place._is_valid and not place.in_block
+                if is_callers and place._blocks_copies and any(known() is place._taker for known in _helpers.get()):
+                    return place
+        return super()._entrance(taker)
+
+    @property
+    def _blocks_copies(self) -> bool:
+        """Whether a copy of this lock object has to wait for as long as this one holds the lock."""
+        options = self._hold.options
+        if options is not None and options.mode == Mode.PERMITS:
+            return 2 * options.permits > options.capacity
+        return options is None or options.mode in (Mode.EXCLUSIVE, Mode.TREE)
+
+    def _note_helper(self) -> None:
+        """Let the tasks that the callers of ``wait_for`` create from now on see that they are newer than the grant."""
+        assert self._taker is not None, "only a task has callers"
+        for _, context in self._callers:
+            kept = (known for known in context.get(_helpers, ()) if known() is not None)
+            with contextlib.suppress(RuntimeError):  # The caller shares this task's context.
+                context.run(_helpers.set, (weakref.ref(self._taker), *islice(kept, _OWN_PLACES_MAX - 1)))
 
     def _bequeath(self, place: Self) -> None:
         """Let the tasks that the calling task creates see its grant in ``place``.
 
-        ``asyncio.shield(lock.release())`` needs this, because it runs the release in a new task.
+        ``asyncio.shield(lock.release())`` needs this, because it runs the release in a new task. If the calling task is
+        a helper of ``wait_for``, the same applies to the tasks that its callers create.
         """
-        kept = (known for known in _own_places.get() if (other := known()) is not None and other._is_used)
-        _own_places.set((weakref.ref(place), *islice(kept, _OWN_PLACES_MAX - 1)))
+        _remember(place)
+        for _, context in _callers_of(self._link.current_task()):
+            with contextlib.suppress(RuntimeError):  # The caller shares this task's context.
+                context.run(_remember, place)
 
     def _inherited(self) -> list[Self]:
         return [place for known in _own_places.get() if (place := known()) is not None]
@@ -227,10 +296,12 @@ class Lock(BaseLock[_Task]):
             # This is ``take`` for the usual case. A further coroutine or call is a measurable cost in a busy process.
             link = self._link
             task = self._taker = link.current_task()
+            self._callers = _callers_of(task)
             self._is_new = False
             core.check_acquire(hold.name, hold.options)
             waiter = link.waiter()
             try:
+                self._asks = True
                 if link.reporter is None:
                     hold.acquire(waiter, weakref.proxy(self))
                     await waiter
@@ -240,9 +311,13 @@ class Lock(BaseLock[_Task]):
             except BaseException as error:
                 self._withdraw(hold, error)
                 raise
+            finally:
+                self._asks = False
             if hold.until_ms <= core.clock():
                 raise self._lost_at_once()
-            self._behind = _behind(task)
+            self._behind = _behind(task) or self._caller
+            if self._callers:
+                self._note_helper()
             return self
         wait_ms = wait_ms_of_call(blocking, timeout) if as_others else None
         if not core.ready:
@@ -250,15 +325,23 @@ class Lock(BaseLock[_Task]):
             await self._ready(wait_ms)
         try:
             task, place = self._link.current_task(), self
-            if self._others is None and self._hold.state is IDLE and not (self.in_block or self._awaits_release):
+            if self._others is None and self.idle and not (self.in_block or self._awaits_release):
                 self._taker = task
             else:
                 behind = _behind(task) if not self.idle else None
                 # Reuse the place of the awaiting task, so that it gets AlreadyHeld instead of waiting for itself.
                 place = self._place(behind if self._is_of(behind) else task)
                 self._bequeath(place)
-            await place.take(wait_ms)
-            place._behind = _behind(task)
+            if not place._is_valid or place._taker is task:  # else the grant keeps its owner, and AlreadyHeld is raised
+                place._behind, place._callers = None, _callers_of(task)
+            try:
+                place._asks = True
+                await place.take(wait_ms)
+            finally:
+                place._asks = False
+            place._behind = _behind(task) or place._caller
+            if place._callers:
+                place._note_helper()
         except LockTimeout:
             if as_others:
                 return False
@@ -372,7 +455,7 @@ class Lock(BaseLock[_Task]):
         task = self._link.current_task()
         assert task is not None, "coroutines run in tasks"
         place = self
-        if self._others is not None or self._hold.state is not IDLE or self.in_block or self._awaits_release:
+        if self._others is not None or not self.idle or self.in_block or self._awaits_release:
             place = self._entrance(task)
             self._bequeath(place)
         if place.in_block:
@@ -381,11 +464,12 @@ class Lock(BaseLock[_Task]):
         place._taker = task
         has_grant = False
         try:
+            place._behind, place._callers = None, _callers_of(task)
             if place._hold.until_ms <= place._hold.core.clock():
                 await place.take()
             has_grant = True
             place.handed_out = place._cancelled = False
-            behind = place._behind = _behind(task)
+            behind = place._behind = _behind(task) or place._caller
             if behind is not None:
                 place._cancelling_behind = behind.cancelling()
             place._cancelling = task.cancelling()
@@ -514,6 +598,24 @@ def _is_a_call_of_ours(task: _Task) -> bool:
     """Return whether the task only runs an SDK call for a task that awaits it, as in Python 3.11's ``wait_for``."""
     code = getattr(task.get_coro(), "cr_code", None)
     return code is not None and code.co_filename.startswith(_OURS)
+
+
+def _remember(place: Lock) -> None:
+    kept = (known for known in _own_places.get() if (other := known()) is not None and other._is_used)
+    _own_places.set((weakref.ref(place), *islice(kept, _OWN_PLACES_MAX - 1)))
+
+
+def _callers_of(task: _Task | None) -> _Callers:
+    """Find the tasks for which nested calls of Python 3.11's ``wait_for`` run ``task``, innermost first.
+
+    Call this before waiting. A caller that is being cancelled cannot be found, but may still receive the result.
+    """
+    for callback, _ in getattr(task, "_callbacks", None) or ():
+        if type(callback) is partial and callback.func is _release_waiter:
+            for wakeup, context in callback.args[0]._callbacks or ():
+                if isinstance(caller := getattr(wakeup, "__self__", None), asyncio.Task):
+                    return ((caller, context), *_callers_of(caller))
+    return ()
 
 
 def _behind(task: _Task | None) -> _Task | None:

@@ -116,11 +116,12 @@ class Shared(Generic[Taker]):
             return self
         if taker is not None and taker in others:
             return others[taker]
-        if self._is_of(taker):
+        if taker is not None and self._taker is taker:
             return self
         places = (self, *reversed(others.values()))
         own = [place for place in places if place._is_of(taker)]
         granted = [place for place in places if place._has_grant]
+        own = [place for place in own if place in granted] or own
         found = own or [place for place in self._inherited() if place in granted] or granted
         if found:
             return found[0]

@@ -316,7 +316,7 @@ class Client:
         holder, core = (self._holder, None) if session is None else (self._process, session._core)
         lock = new_steal(Lock, holder.link, name, ttl, wait, metadata, core() if core else None, reason, now, renew)
         lock._bind(holder, core).acquire()
-        lock.handed_out = True
+        lock.end_steal()
         if now and (agent := self._holder.agent_core) is not None:
             self._process.run(notify_of_steal(self._client._link, name, lock._hold.token, reason, agent))
         return lock

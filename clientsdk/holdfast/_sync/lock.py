@@ -11,7 +11,7 @@ from sys import _getframe
 from types import FrameType, TracebackType
 from typing import Any, ParamSpec, Self, TypeVar, overload
 
-from holdfast._client.base_lock import BaseLock, LostCallback, without_steal
+from holdfast._client.base_lock import BaseLock, LostCallback
 from holdfast._sync.process import ProcessClient, ThreadLink
 from holdfast._util.arguments import Seconds, wait_ms_of_call
 from holdfast._util.blocks import Block, watch_block, watched
@@ -62,8 +62,6 @@ class Lock(BaseLock[threading.Thread]):
         self._owner = this_process()
         """The marker of the process to which the grants of this object belong."""
         self._restarts = process.restarts
-        self._asks = False
-        """Whether a thread is about to acquire through this object, or is acquiring."""
         self._sharing = threading.RLock()
         """The mutex for choosing each thread's lock object. It is reentrant because a signal handler may use the lock
         too."""
@@ -96,7 +94,7 @@ class Lock(BaseLock[threading.Thread]):
                     lost.clear()
                 self._relink()
                 self._reset()
-                self._asks, self._lost = False, lost
+                self._lost = lost
 
     @property
     def _is_left_over(self) -> bool:
@@ -123,8 +121,7 @@ class Lock(BaseLock[threading.Thread]):
             old.listen(heir)
             self._link.surely(heir._discard)
         session = self._session() if self._session is not None else None
-        options = without_steal(old.options) if old.token else old.options
-        hold = link.hold(link.core, old.name, old.ttl_ms, self._wait_ms, options, session, old.renews)
+        hold = link.hold(link.core, old.name, old.ttl_ms, self._wait_ms, old.options, session, old.renews)
         hold.limit_silence(self._max_hold_ms)
         self._link, self._hold, self._released_by_id = link, hold, None
         self._restarts = self._process.restarts
@@ -150,10 +147,6 @@ class Lock(BaseLock[threading.Thread]):
 
     def _another(self) -> Self:
         return super()._another()._bind(self._process, self._session, self._max_hold_ms)
-
-    @property
-    def idle(self) -> bool:
-        return not (self._asks or self._is_active)
 
     def _remaining(self) -> float:
         return 0.0 if self._is_given_up else super()._remaining()
@@ -448,7 +441,7 @@ class Lock(BaseLock[threading.Thread]):
         place, entered, asks = self, False, False
         try:
             with self._sharing:
-                is_unused = self._hold.state is IDLE and not (self.in_block or self._asks or self._awaits_release)
+                is_unused = self.idle and not (self.in_block or self._awaits_release)
                 if is_unused and self._others is None:
                     self._taker = threading.current_thread()
                 else:

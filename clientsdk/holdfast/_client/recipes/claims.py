@@ -135,6 +135,10 @@ class Claim(ClaimSteps, RecipeLock):
     properties and methods of a :class:`Lock`.
     """
 
+    @property
+    def _blocks_copies(self) -> bool:
+        return False  # A copy can claim another name.
+
     async def done(self, *, wait: bool = True) -> None:
         """Finish the work by withdrawing its offer and releasing the name in one step.
 

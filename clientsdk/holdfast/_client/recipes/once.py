@@ -126,6 +126,10 @@ class Once(OnceSteps, RecipeLock):
     methods of a :class:`Lock`.
     """
 
+    @property
+    def _blocks_copies(self) -> bool:
+        return False  # A copy skips the run instead of waiting.
+
     async def done(self) -> None:
         """Record the run as a success and release the lock. A block that ends without an exception does this
         automatically.
