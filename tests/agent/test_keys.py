@@ -3,6 +3,7 @@
 import asyncio
 import os
 import secrets
+import socket
 
 import pytest
 
@@ -10,7 +11,10 @@ import holdfast.admin
 import holdfast.sync
 from holdfast.errors import Unauthenticated
 from holdfast.protocol.agent import AgentMsg
-from holdfast.protocol.frames import Reason
+from holdfast.protocol.frames import Reason, encode
+from holdfast.protocol.limits import PROTOCOL_VERSION
+from holdfast.protocol.messages import Msg, Role
+from holdfast.protocol.stream import HEADER_BYTES, pack
 from tests.support.polling import wait_until
 from tests.system.integration.running import HOLDFAST
 
@@ -66,6 +70,15 @@ def agent(service, key_file):
     option = f"{os.getuid()}:{key_file}"
     with RunningAgent(service, key_file.with_name("agent.sock"), "--key-file", option, program=HOLDFAST) as running:
         yield running
+
+
+def test_tunnel_uses_the_key_file_if_hello_has_no_key_field(agent):
+    with socket.socket(socket.AF_UNIX) as client, client.makefile("rb") as responses:
+        client.settimeout(10)
+        client.connect(str(agent.path))
+        client.sendall(pack(Msg.HELLO, 0, 0, encode([PROTOCOL_VERSION, Role.CLIENT])))
+        kind = responses.read(HEADER_BYTES)[4]  # after the length
+    assert kind == Msg.WELCOME
 
 
 @pytest.mark.long

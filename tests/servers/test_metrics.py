@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import socket
+import struct
 
 import psutil
 import pytest
+import uvloop
 from opentelemetry.metrics import Observation
 from prometheus_client.parser import text_string_to_metric_families
 
@@ -14,6 +17,7 @@ from holdfast.protocol.addresses import split_address
 from holdfast.servers.telemetry import metrics_server
 from holdfast.servers.telemetry.histogram import Durations
 from holdfast.servers.telemetry.metrics import Instruments
+from tests.support.polling import until
 
 
 async def test_durations_are_exported_as_histogram() -> None:
@@ -62,3 +66,30 @@ async def test_scraper_that_stops_reading_is_disconnected(monkeypatch):
                     await asyncio.sleep(0.05)
     finally:
         server.close()
+
+
+def test_scraper_that_resets_its_connection_before_the_page_is_ready_causes_no_error():
+    class Late:
+        async def page(self, accept):
+            caller.close()
+            await until(lambda: all(each.raddr != address for each in psutil.Process().net_connections()))
+            await asyncio.sleep(0.01)  # The kernel has reset the connection, and the event loop now notices it.
+            ready.set()
+            return "text/plain", b""
+
+    async def main():
+        asyncio.get_running_loop().set_exception_handler(lambda _, context: errors.append(context))
+        server = metrics_server.MetricsServer(Late(), None)
+        await server.listen("127.0.0.1", 0)
+        with contextlib.closing(server):
+            caller.connect(split_address(server.address))
+            caller.sendall(b"GET /metrics HTTP/1.1\r\n\r\n")
+            await until(ready.is_set)
+
+    errors, ready = [], asyncio.Event()
+    with socket.socket() as caller:
+        caller.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+        caller.bind(("127.0.0.1", 0))
+        address = caller.getsockname()
+        uvloop.run(main())
+    assert errors == []

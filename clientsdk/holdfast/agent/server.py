@@ -107,6 +107,8 @@ class AgentServer:
         self._links: dict[str, KeyLink] = {}
         self._idle_timers: dict[str, asyncio.TimerHandle] = {}
         """The timers that close unused router connections, by API key."""
+        self._closing_links: set[asyncio.Task[None]] = set()
+        """The tasks that are closing unused router connections."""
         self._known: dict[Process, Known] = {}
         self._connections: set[ProcessConnection] = set()
         self._tunnels: set[End] = set()
@@ -271,7 +273,7 @@ class AgentServer:
             process.leave()
         for link in self._links.values():
             link.upstream.idle.close()
-        await asyncio.gather(*(link.close() for link in self._links.values()))
+        await asyncio.gather(*(link.close() for link in self._links.values()), *self._closing_links)
         for connection in [*self._connections]:
             connection.stream.close()
         for end in [*self._tunnels]:
@@ -401,6 +403,7 @@ class AgentServer:
             if link.refusal is not None:
                 raise link.refusal
             if door.is_gone or self.is_closing:
+                self._expect_use(hello.key)
                 return
             process = self._process(door, hello, link)
             process.describe(hello.process)
@@ -409,6 +412,7 @@ class AgentServer:
             door.refuse(request, error)
             return
         except CallerEnded:
+            self._expect_use(hello.key)
             door.transport.abort()
             return
         assert link.welcome is not None, "a ready link must have received WELCOME"
@@ -454,7 +458,9 @@ class AgentServer:
         else:
             del self._links[key]
             link.upstream.idle.close()  # Otherwise closing the link would release locks during their lock delay.
-            self._spawn(link.close())
+            closing = self._loop.create_task(link.close())
+            self._closing_links.add(closing)
+            closing.add_done_callback(self._closing_links.discard)
 
     def _process(self, door: Door, hello: Hello, link: KeyLink) -> Process:
         """Find or create the process of a connection. Raise :class:`CallerEnded` if it has already exited."""
@@ -524,23 +530,29 @@ class AgentServer:
     # Tunnels for SDK clients.
 
     async def _tunnel(self, door: Door, hello: Hello, body: bytes) -> None:
-        door.transport.pause_reading()
-        near = End(partial(self.leave, door.caller))
-        far = End(partial(self._tunnels.discard, near), partial(self._count_failed_login, door.caller))
+        def on_closed() -> None:
+            self._tunnels.discard(near)
+            self.leave(door.caller)
+
+        if door.is_gone:
+            return
+        near, far = End(on_closed), End(lambda: None, partial(self._count_failed_login, door.caller))
         near.other, far.other = far, near
+        # A router with too many connections sends its refusal at once, so the near end must be ready first.
+        door.transport.pause_reading()
+        door.hand_over(near)
+        self._tunnels.add(near)
         try:
             await self._routers.connect(far)
         except HoldfastError as error:
             door.refuse(0, error)
             return
-        if door.is_gone or self.is_closing:
+        if near.is_closed or self.is_closing:
             far.close()
             return
-        self._tunnels.add(near)
-        door.hand_over(near)
         fields = msgspec.msgpack.decode(body)
-        fields[2] = hello.key
-        far.transport.write(pack(Msg.HELLO, 0, door.first_request, encode(fields)) + door.after_first)
+        fields[2:3] = [hello.key]  # The client may have omitted the key.
+        far.write(pack(Msg.HELLO, 0, door.first_request, encode(fields)) + door.after_first)
         near.transport.resume_reading()
 
     def _count_failed_login(self, caller: Caller, first: bytes) -> None:
@@ -654,8 +666,9 @@ class Door(asyncio.Protocol):
     def refuse(self, request: int, error: HoldfastError) -> None:
         self._timer.cancel()
         self._has_begun = True
-        self.transport.write(pack(Msg.REFUSED, 0, request, encode(lock_refusal_of(error))))
-        self.transport.close()
+        if not self.transport.is_closing():  # uvloop raises an error for a write to a closed connection.
+            self.transport.write(pack(Msg.REFUSED, 0, request, encode(lock_refusal_of(error))))
+            self.transport.close()
 
     def hand_over(self, protocol: asyncio.Protocol) -> None:
         """Pass the connection to ``protocol``, which must call :meth:`AgentServer.leave` when the connection closes."""

@@ -153,8 +153,9 @@ def notice_silence(transport: asyncio.BaseTransport, unacknowledged_ms: int = UN
     stream = transport.get_extra_info("socket")
     if stream is None or stream.family not in (socket.AF_INET, socket.AF_INET6):
         return
-    # The peer may have disconnected already, in which case some kernels reject socket options.
-    with contextlib.suppress(OSError):
+    # The peer may have disconnected already, in which case some kernels reject socket options. uvloop raises
+    # ValueError if it has closed the socket.
+    with contextlib.suppress(OSError, ValueError):
         stream.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
         for name, value in (_KEEPALIVE | {"TCP_USER_TIMEOUT": unacknowledged_ms}).items():
             option = getattr(socket, name, None)

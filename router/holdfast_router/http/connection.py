@@ -518,7 +518,7 @@ class Exchange:
             wakeup.set_result(None)
 
     async def receive(self) -> Message:
-        if self._expects_continue and not self.begun:
+        if self._expects_continue and not self.begun and not self.gone:
             self._expects_continue = False
             self._connection.write(b"HTTP/1.1 100 Continue\r\n\r\n")
         while not (self.gone or self.answered or self._body or (self.whole and not self._body_delivered)):

@@ -8,6 +8,7 @@ from typing import Any
 
 import httpx
 import pytest
+import uvloop
 
 from holdfast.servers.connections import AddressLimit
 from holdfast_router.http import application, connection, request, server
@@ -151,6 +152,25 @@ async def test_disconnect_callback_runs_immediately_if_client_has_already_hung_u
     await over
     assert called == ["after"]
     transport.abort()
+
+
+def test_client_that_disconnects_while_it_waits_for_100_continue_causes_no_error():
+    async def main():
+        async def application(scope, receive, send):
+            gone = asyncio.Event()
+            scope["state"][EXCHANGE].when_gone(gone.set)
+            theirs.close()
+            await gone.wait()
+            received.set_result(await receive())
+
+        loop = asyncio.get_running_loop()
+        received = loop.create_future()
+        mine, theirs = socket.socketpair()
+        await loop.create_connection(lambda: HttpConnection(application, AddressLimit(1, 1), set()), sock=mine)
+        theirs.send(b"POST / HTTP/1.1\r\nExpect: 100-continue\r\nContent-Length: 1\r\n\r\n")
+        return await asyncio.wait_for(received, 10)
+
+    assert uvloop.run(main()) == {"type": "http.disconnect"}
 
 
 async def test_cancelled_handler_can_send_final_chunk_while_write_buffer_is_full() -> None:

@@ -66,7 +66,9 @@ class MetricsServer:
         try:
             async with asyncio.timeout(REQUEST_S):
                 head = await reader.readuntil(b"\r\n\r\n")
-                writer.write(await self._answer(head))
+                response = await self._answer(head)
+                if not writer.is_closing():  # uvloop raises an error for a write to a closed connection.
+                    writer.write(response)
                 writer.close()
                 await writer.wait_closed()
         except (EOFError, asyncio.LimitOverrunError, OSError):
