@@ -26,14 +26,17 @@ Amounts = tuple[int, int, int]
 """A tenant's numbers of held locks, waiting acquires and sessions."""
 
 STATUS_TIMEOUT_S = 1.0
-STATUS_KEPT_S = 0.1
-"""The time for which a collected status is cached, which limits how often nodes are queried."""
+STATUS_INTERVAL_S = 0.1
+"""The minimum time between the starts of two collections, which limits how often nodes are queried."""
 ROUTER_STATUS: Final[Query[bool, dict[str, Any]]] = Query("status", bool, dict[str, Any])
 """The query for a router's own status. The request has no meaning."""
 
 
 class ClusterStatus:
     """Collects the status of all nodes and routers for status requests.
+
+    Each request waits for the next collection to start, so a response never shows an earlier state than the caller
+    has seen. Collections overlap while a server is slow to respond.
 
     ``router`` returns this router's status, and ``routers`` the number of routers that the meta group's leader counts.
     """
@@ -51,25 +54,19 @@ class ClusterStatus:
         peers.serve(ROUTER_STATUS, lambda _: router())
         self._loop = asyncio.get_running_loop()
         self._askers: list[tuple[ClientConnection, int]] = []
-        self._whole: dict[str, Any] = {}
-        self._bodies = (b"", b"")
-        """The encoded status for the operator, and the reduced one for tenants."""
-        self._at = 0.0
-        self._gathering: asyncio.Task[None] | None = None
+        self._next: asyncio.Task[dict[str, Any]] | None = None
+        """The collection that has not queried any server yet. It will respond to ``_askers``."""
+        self._next_at = self._loop.time()
+        self._collections: set[asyncio.Task[dict[str, Any]]] = set()
 
     def on_asked(self, caller: ClientConnection, request: int) -> None:
         caller.asked()
         self._askers.append((caller, request))
-        if self._is_fresh:
-            self._tell()
-        else:
-            self._gathered()
+        self._next_collection()
 
     async def whole(self) -> dict[str, Any]:
         """Return the full status, as the operator sees it."""
-        if not self._is_fresh:
-            await asyncio.shield(self._gathered())
-        return self._whole
+        return await asyncio.shield(self._next_collection())
 
     async def health(self, tenant: int) -> ClusterHealth:
         """Return the servers and the problems of the cluster, as far as the tenant may see them."""
@@ -115,24 +112,27 @@ class ClusterStatus:
                     found[tenant].append(buckets)
         return found, None not in statuses
 
-    @property
-    def _is_fresh(self) -> bool:
-        return self._loop.time() - self._at < STATUS_KEPT_S
+    def _next_collection(self) -> asyncio.Task[dict[str, Any]]:
+        """Return the task that will collect the status next, creating it if needed."""
+        if self._next is None:
+            self._next = asyncio.create_task(self._collect_and_respond(), name="status")
+            self._collections.add(self._next)
+            self._next.add_done_callback(self._collections.discard)
+        return self._next
 
-    def _gathered(self) -> asyncio.Task[None]:
-        """Return the task that collects the status, starting it if needed. Concurrent requests share one task."""
-        if self._gathering is None or self._gathering.done():
-            self._gathering = asyncio.create_task(self._gather(), name="status")
-        return self._gathering
-
-    def _tell(self) -> None:
+    async def _collect_and_respond(self) -> dict[str, Any]:
+        await asyncio.sleep(self._next_at - self._loop.time())
+        self._next, self._next_at = None, self._loop.time() + STATUS_INTERVAL_S
         askers, self._askers = self._askers, []
+        whole = await self._collect()
+        full, reduced = encode(whole), encode(for_tenants(whole))
         for caller, request in askers:
             caller.answered()
             is_operator = caller.principal is not None and caller.principal.tenant == OPERATOR
-            caller.connection.send(Msg.STATUS, 0, request, self._bodies[0 if is_operator else 1])
+            caller.connection.send(Msg.STATUS, 0, request, full if is_operator else reduced)
+        return whole
 
-    async def _gather(self) -> None:
+    async def _collect(self) -> dict[str, Any]:
         addresses = dict(self._node_connections.addresses)
         found, gathered = await asyncio.gather(
             asyncio.gather(*(self._node_connections.status(node, STATUS_TIMEOUT_S) for node in addresses)),
@@ -148,7 +148,7 @@ class ClusterStatus:
             for (node, address), status in zip(addresses.items(), found, strict=True)
         ]
         layout = self._node_connections.layout
-        whole = self._whole = {
+        return {
             "whole": True,
             "router": routers[0],
             "routers": routers,
@@ -156,13 +156,10 @@ class ClusterStatus:
             "nodes": nodes,
             "zone_warnings": zone_warnings(layout) if layout is not None else [],
         }
-        self._bodies = encode(whole), encode(for_tenants(whole))
-        self._at = self._loop.time()
-        self._tell()
 
     def close(self) -> None:
-        if self._gathering is not None:
-            self._gathering.cancel()
+        for collection in self._collections:
+            collection.cancel()
 
 
 def _without_figures(router: RouterRecord) -> dict[str, Any]:

@@ -24,7 +24,7 @@ from .exits import Exit
 from .output import Json, note, print_json
 
 LOOK_AGAIN_S = 0.15
-"""The delay between status polls. It is longer than the time for which routers cache the nodes' status."""
+"""The delay between status polls. It must exceed the 100 ms for which routers before 0.5.0 cache the status."""
 COLUMNS = (
     *("group", "node", "pid", "role", "leader", "term", "epoch", "commit", "applied"),
     *("slots", "held", "waiters", "digest"),

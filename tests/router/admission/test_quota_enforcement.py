@@ -59,8 +59,6 @@ async def status(service: Service, address: str = "") -> dict[str, Any]:
     """Return the admission section of the router's status, as the operator sees it."""
     operator = Sdk()
     await operator.open(service, key=service.operator_key, address=address)
-    # The router caches its status for 0.1 s.
-    await asyncio.sleep(0.12)
     operator.connection.send(Msg.STATUS, 0, 1, b"")
     while True:
         kind, _, _, body = await operator.next()
@@ -68,6 +66,12 @@ async def status(service: Service, address: str = "") -> dict[str, Any]:
             operator.connection.close()
             found: dict[str, Any] = msgspec.msgpack.decode(body)
             return dict(found["router"]["admission"])
+
+
+async def until_nothing_is_in_flight(service: Service) -> None:
+    async with asyncio.timeout(10):
+        while (await status(service))["under_way"]:
+            pass
 
 
 async def drained(sdk: Sdk, group: int, client: int) -> None:
@@ -153,7 +157,7 @@ async def test_watch_costs_as_much_as_read(service: Service) -> None:
         while (found := await sdk.next())[0] != Msg.REFUSED:
             pass
     assert decode_refusal(found[3]).code == Code.THROTTLED
-    assert (await status(service))["under_way"] == 0
+    await until_nothing_is_in_flight(service)
 
 
 async def test_undecodable_batch_is_charged(service: Service) -> None:
@@ -170,9 +174,7 @@ async def test_operations_stop_counting_as_in_flight_when_their_connection_close
     reads = section(client, 1, [Op(Kind.GET, n, NAME) for n in range(20)])
     await sdk.request(group, reads, kind=Msg.READ)
     sdk.connection.abort()
-    async with asyncio.timeout(10):
-        while (await status(service))["under_way"]:
-            pass
+    await until_nothing_is_in_flight(service)
 
 
 async def test_sdk_honors_retry_after_and_completes_all_operations(service: Service) -> None:

@@ -87,6 +87,9 @@ class Servers:
     def replace(self, name: str, release: Mapping[str, str]) -> None:
         """What an operator does in a rolling upgrade: one server, then wait until all is well again."""
         self.stop(name)
+        if name.startswith("node"):
+            # Routers before 0.5.0 cache the status for longer than a preloaded node needs to start.
+            wait_until(lambda: not any(self._reports()), f"the routers to notice that {name} has stopped", 30)
         self.start(name, release)
         said = self.running[name].stdout
         assert said is not None
@@ -99,7 +102,11 @@ class Servers:
 
     def is_well(self) -> bool:
         """Each router connects to a restarted node at a time of its own."""
-        return all(self._is_well_at(router) for router in self._routers if router in self.running)
+        return all(self._reports())
+
+    def _reports(self) -> Iterator[bool]:
+        """Yield whether all is well, according to each running router."""
+        return (self._is_well_at(router) for router in self._routers if router in self.running)
 
     def _is_well_at(self, router: str) -> bool:
         try:
