@@ -43,6 +43,11 @@ def wait_for(servers, router, *nodes):
     wait_until(serves, f"{router} reaches nodes {nodes}", 60)
 
 
+def applied_by_meta_group(servers):
+    """Return the last index of the meta group's log that each node has applied."""
+    return {node.node: group.applied for node in servers.status().nodes for group in node.groups if group.group == 0}
+
+
 def test_two_nodes_that_swap_addresses_serve_without_the_third(tmp_path):
     with closing(Servers(tmp_path, TODAY)) as servers:
         first, second, _ = addresses_in(tmp_path)
@@ -88,6 +93,10 @@ def test_nodes_move_beside_an_earlier_release(servers, earlier, tmp_path):
     wait_for(servers, "router-1", 1, 2, 3)
     members = tmp_path / "cluster" / "node-2" / "members.json"
     wait_until(lambda: members.exists() and first in members.read_text(), "node 2 to store the address of node 1", 60)
+    # Earlier releases learn addresses only from the meta group's log, so they must see one move before the next.
+    wait_for(servers, "router-2", 1, 2, 3)
+    newest = max(applied_by_meta_group(servers).values())
+    wait_until(lambda: applied_by_meta_group(servers).get(3, 0) >= newest, "node 3 to apply the address of node 1", 60)
     servers.stop("node-2")
     servers.start("node-2", TODAY, "--listen", second)
     wait_for(servers, "router-1", 1, 2, 3)
