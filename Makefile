@@ -22,9 +22,10 @@ unexport PYTHONDONTWRITEBYTECODE
 	@$(INSTALL) -e '.[server]'
 	@touch $@
 
+# The tests import only a small part of these packages, so Python compiles each module when it is first imported.
 .venv/installed: .venv/serves
 	@echo "Installing the development tools into .venv ..."
-	@$(INSTALL) -e '.[dev]'
+	@$(INSTALL) --no-compile -e '.[dev]'
 	@touch $@
 
 .venv/docs-installed: .venv/installed
