@@ -36,7 +36,8 @@ SHAPES = {
     "foreground_child": "sh worker; true",
     "timeout": "timeout 100 sh worker; true",
     "new_session": "setsid sh worker & wait",
-    "double_fork": "(setsid env -i sh worker &); sleep 100",
+    # Without exec, dash would miss a SIGINT that arrives while it starts sleep.
+    "double_fork": "(setsid env -i sh worker &); exec sleep 100",
     "job_control": "bash -c 'set -m; sh worker & wait'; true",
 }
 
@@ -131,7 +132,8 @@ def test_suspended_descendant_is_resumed_so_that_it_can_handle_sigterm(scene):
 
 def test_process_forked_after_the_signal_is_stopped_and_awaited(scene):
     late = "setsid sh worker & until [ -e pid ]; do sleep 0.05; done; exit 0"
-    scene.start(f"trap 'rm pid; : > trapped; {late}' TERM; echo 0 > pid; while :; do sleep 0.05; done")
+    ready = "echo 0 > pid.part; mv pid.part pid"
+    scene.start(f"trap 'rm pid; : > trapped; {late}' TERM; {ready}; while :; do sleep 0.05; done")
     scene.process.terminate()
     scene.wait_for("trapped")
     scene.check_held_until_the_worker_ends(scene.worker())

@@ -102,7 +102,10 @@ def test_wrapper_dies_of_a_signal_to_its_group(wrappers, settings, tmp_path, wra
         assert process.wait(20) == -number
 
 
-@pytest.mark.parametrize("command", ["echo ready; exec sleep 60", 'trap "exit 1" INT; echo ready; read line'])
+# dash may delay a trap until its next command has ended, so that command must be short.
+@pytest.mark.parametrize(
+    "command", ["echo ready; exec sleep 60", 'trap "exit 1" INT; echo ready; while :; do sleep 0.05; done']
+)
 def test_ctrl_c_stops_the_calling_script(terminal, command):
     with terminal(f"$W sh -c '{command}'; echo next step") as shell:
         shell.expect("ready")

@@ -3,7 +3,8 @@
 ttl=$1
 shift
 while [ $# -gt 1 ]; do
-  holdfast_lock "$1" --wait 600 --ttl "$ttl" -- sh -c 'trap "exit 0" TERM; echo "held $HOLDFAST_TOKEN"; sleep 600'
+  holdfast_lock "$1" --wait 600 --ttl "$ttl" -- \
+    sh -c 'trap "exit 0" TERM; echo "held $HOLDFAST_TOKEN"; while :; do sleep 0.1; done'
   [ $? -eq 143 ] && echo lost
   shift
 done
