@@ -13,6 +13,7 @@ from pathlib import Path
 
 import pytest
 
+from holdfast.cli import _job
 from holdfast.cli.exits import Exit, Stop
 from holdfast.cli.foreground import Foreground
 from holdfast.cluster import Guardian
@@ -59,6 +60,20 @@ async def test_signals_are_forwarded(guardian: Guardian, tmp_path: Path, name: s
     await asyncio.to_thread(wait_until, ready.exists, "the command to start")
     os.kill(os.getpid(), getattr(signal, f"SIG{name}"))
     assert await running == 9
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="needs /proc")
+async def test_command_starts_only_after_its_parent_has_left_its_process_group(guardian, tmp_path, monkeypatch):
+    """Otherwise the parent would relay a second copy of Ctrl-C, or die of a SIGKILL to the group."""
+    slow = tmp_path / "slow_reaper.py"
+    slow.write_text(f"""
+import os, runpy, time
+os.register_at_fork(after_in_parent=lambda: time.sleep(0.2))
+runpy.run_path({str(_job._REAPER)!r}, run_name="__main__")
+""")
+    monkeypatch.setattr(_job, "_REAPER", slow)
+    script = "read pid name state parent group rest < /proc/$PPID/stat; [ $group = $PPID ]"
+    assert await Foreground(["sh", "-c", script], {}, guardian).run() == 0
 
 
 async def test_signal_after_command_exits_does_not_interrupt_cleanup(guardian: Guardian) -> None:
@@ -181,7 +196,7 @@ async def test_runner_waits_for_a_descendant_on_systems_where_it_cannot_adopt_or
     monkeypatch.setattr(sys, "platform", "darwin")
     monkeypatch.chdir(tmp_path)
     (tmp_path / "worker").write_text(
-        "trap 'trap \"\" TERM; sleep 0.3; : > cleaned; exit' TERM; sleep 60 & : > ready; wait"
+        "trap 'trap \"\" TERM; sleep 0.3; : > cleaned; exit' TERM; : > ready; while :; do sleep 0.02; done"
     )
     command = Foreground(["sh", "-c", "timeout 60 sh worker; true"], {}, guardian)
     running = asyncio.create_task(command.run())

@@ -64,18 +64,23 @@ def main(channel: int) -> None:
     with open(channel, "rb", closefd=False) as source:
         command, environment, mask, relayed = marshal.load(source)  # noqa: S302 - written by the parent
     try:
+        ready_reader, ready_writer = os.pipe()
         child = os.fork()
     except OSError as error:
         report(b"failed", error.errno or errno.EAGAIN)
         return
     if child == 0:
-        _restore_signals(mask)
-        report(b"failed", _execute(command, environment))
+        os.close(ready_writer)
+        if os.read(ready_reader, 1):  # The read is empty if the parent was killed.
+            _restore_signals(mask)
+            report(b"failed", _execute(command, environment))
         return
-    # The command stays in the process group and session. This process must survive signals that are sent to them.
+    # The command stays in the process group and session. This process leaves them before the command runs, because it
+    # must neither die of a signal that is sent to them nor relay a second copy of it.
     os.setsid()
     report(b"started", child)
     _relay(relayed, report)
+    os.write(ready_writer, b"1")
     with contextlib.suppress(ChildProcessError):
         while True:
             pid, status = os.wait()
