@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import sys
 from pathlib import Path
 
 
@@ -14,6 +15,6 @@ def gone(pid: int) -> bool:
         return True
     stat = Path(f"/proc/{pid}/stat")
     try:
-        return stat.exists() and stat.read_text().rpartition(")")[2].split()[0] == "Z"
+        return sys.platform == "linux" and stat.read_text().rpartition(")")[2].split()[0] in ("Z", "X")
     except OSError:
         return True

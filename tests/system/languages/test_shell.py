@@ -43,7 +43,7 @@ holdfast_lock code true || echo $?
 
 @needs("curl")
 def test_command_is_stopped_when_script_is_terminated(cluster: LocalCluster) -> None:
-    script = f". {CLIENT}; holdfast_lock told -- sh -c 'echo held $HOLDFAST_TOKEN; sleep 60'"
+    script = f". {CLIENT}; holdfast_lock told -- sh -c 'echo held $HOLDFAST_TOKEN; exec sleep 60'"
     with Program(["sh", "-c", script], cluster) as program:
         program.token()
         os.killpg(program.process.pid, signal.SIGTERM)
