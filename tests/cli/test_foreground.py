@@ -76,6 +76,13 @@ runpy.run_path({str(_job._REAPER)!r}, run_name="__main__")
     assert await Foreground(["sh", "-c", script], {}, guardian).run() == 0
 
 
+async def test_command_does_not_run_if_it_was_signalled_while_it_started(guardian, tmp_path):
+    command = Foreground(["touch", str(tmp_path / "ran")], {}, guardian)
+    command.signal(signal.SIGTERM)
+    assert await command.run() == 128 + signal.SIGTERM
+    assert not (tmp_path / "ran").exists()
+
+
 async def test_signal_after_command_exits_does_not_interrupt_cleanup(guardian: Guardian) -> None:
     assert await Foreground(["true"], {}, guardian).run() == 0
     for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGQUIT, signal.SIGUSR1, signal.SIGUSR2):

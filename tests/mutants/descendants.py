@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from holdfast.cli import _job
+from holdfast.cli import _orphans
 from holdfast.cli.foreground import Foreground
 
 from .mutant import Mutant, Promise, Selection, patch
@@ -24,7 +24,13 @@ MUTANTS = (
     Mutant(
         "a command whose orphans are not adopted",
         Promise.ONE_HOLDER,
-        patch(_job, "_PR_SET_CHILD_SUBREAPER", _PR_GET_DUMPABLE),
+        patch(_orphans, "_PR_SET_CHILD_SUBREAPER", _PR_GET_DUMPABLE),
         _caught_by("test_losing_the_lock_kills_a_descendant_that_ignores_sigterm"),
+    ),
+    Mutant(
+        "a command whose orphans escape when its parent is killed",
+        Promise.ONE_HOLDER,
+        patch(_orphans.Orphans, "start", lambda self: None),
+        _caught_by("test_job_is_killed_when_the_commands_parent_is_killed[double_fork]"),
     ),
 )

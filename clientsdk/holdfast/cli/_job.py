@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import ctypes
 import errno
 import marshal
 import os
@@ -18,10 +17,10 @@ from pathlib import Path
 from holdfast.cluster import Guardian
 from holdfast.cluster.guardian import Process, kill_all, read_processes, send_signal, with_descendants
 
+from ._orphans import Orphans, set_subreaper
 from .exits import Exit, Stop
 
 _REAPER = Path(__file__).with_name("_reaper.py")
-_PR_SET_CHILD_SUBREAPER = 36
 _POLL_S = 0.05
 
 
@@ -43,8 +42,9 @@ def _without_nested_jobs(members: list[Process]) -> list[Process]:
 class Job:
     """The processes of one command, which runs as a child of :mod:`holdfast.cli._reaper`.
 
-    On Linux the job is exactly the descendants of that process. Other systems give orphans to init. There the job is
-    the command's process group, the processes that were seen in the job before, and the descendants of both.
+    On Linux the job is exactly the descendants of that process. If it is killed, this process adopts them. Other
+    systems give orphans to init. There the job is the command's process group, the processes that were seen in the job
+    before, and the descendants of both.
     """
 
     def __init__(
@@ -62,8 +62,10 @@ class Job:
         """The child processes that are registered with the guardian. Their ids stay reserved until :meth:`close`."""
         self._group: int | None = None
         self._reaper: int | None = None
+        self._reaper_has_ended = self._reaper_was_killed = False
+        self._orphans = Orphans()
         self._reports = asyncio.StreamReader()
-        self._transport: asyncio.BaseTransport | None = None
+        self._transport: asyncio.Transport | None = None
         self._pid: int | None = None
         """The process id of the command while it runs."""
         self._known: set[tuple[int, bytes]] = set()
@@ -71,14 +73,16 @@ class Job:
         """The signal that was sent to each process to terminate it."""
 
     async def start(self, *, own_group: bool, mask: Iterable[int], relayed: Sequence[int]) -> None:
-        """Start the command with the signal mask ``mask``. Raises :class:`Stop` if it cannot be run.
+        """Create the command's process. Raises :class:`Stop` if that fails.
 
-        The signals ``relayed`` are passed to ``on_signal`` when they are sent to the command's parent.
+        The process blocks all signals until :meth:`run_command`, and then gets the signal mask ``mask``. The signals
+        ``relayed`` are passed to ``on_signal`` when they are sent to the command's parent.
         """
         try:
             channel = self._start_reaper(own_group)
         except OSError as error:
             raise self._failure(error.errno or errno.EAGAIN) from None
+        self._orphans.start()
         transport, _ = await asyncio.get_running_loop().create_unix_connection(
             lambda: asyncio.StreamReaderProtocol(self._reports), sock=channel
         )
@@ -99,7 +103,6 @@ class Job:
             )
             self._helpers.append(leader)
             self._group = leader.pid
-        prctl = ctypes.CDLL(None).prctl if sys.platform == "linux" else None
         all_signals = signal.valid_signals()
         ours, theirs = socket.socketpair()
 
@@ -107,8 +110,7 @@ class Job:
             signal.pthread_sigmask(signal.SIG_BLOCK, all_signals)
             self._guardian.enlist()
             theirs.set_inheritable(True)
-            if prctl is not None:
-                prctl(_PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)
+            set_subreaper(enabled=True)
 
         with theirs, contextlib.ExitStack() as on_error:
             on_error.enter_context(ours)
@@ -125,31 +127,41 @@ class Job:
 
     async def _read_report(self) -> int | None:
         """Return the number in the reaper's next report, or None if the reaper has ended."""
+        if self._reaper_has_ended:
+            return None
         try:
             while (line := await self._reports.readline()).startswith(b"signal "):
                 self._on_signal(int(line.split()[1]))
         except ConnectionError:
-            return None
+            line = b""
         word, _, value = line.partition(b" ")
         if word == b"failed":
             raise self._failure(int(value))
-        return int(value) if word else None
+        if word in (b"started", b"ended"):
+            return int(value)
+        self._reaper_has_ended = True
+        if word != b"done":
+            self._reaper_was_killed = True
+            self.kill()  # The guardian cannot find the job without the reaper.
+        return None
 
     def _failure(self, number: int) -> Stop:
         if number == errno.ENOENT:
             return Stop(Exit.NOT_FOUND, f"{self._command[0]}: command not found")
         return Stop(Exit.CANNOT_RUN, f"{self._command[0]}: {os.strerror(number)}")
 
-    async def wait_for_command(self) -> int:
-        """Wait until the command itself has ended. Return its exit code, or minus the signal that killed it."""
+    async def run_command(self) -> int:
+        """Run the command until it has ended. Return its exit code, or minus the signal that killed it.
+
+        Raises :class:`Stop` if the command cannot be run.
+        """
+        assert self._transport is not None, "start() comes first"
         if self._group is None:
             self._find()  # Record the members now, so that they can be found if the reaper is killed.
+        self._transport.write(b"\n")
         status = await self._read_report()
         self._pid = None
-        if status is None:
-            self.kill()  # The reaper was killed, and the guardian cannot find the job without it.
-            return -signal.SIGKILL
-        return status
+        return -signal.SIGKILL if status is None else status
 
     async def wait_for_all(self, timeout_s: float) -> bool:
         """Wait for the other processes after the command has ended. Return whether all of them have ended."""
@@ -218,6 +230,7 @@ class Job:
 
     def close(self) -> None:
         """Terminate the helper processes. The guardian no longer covers processes of the job that are still running."""
+        self._orphans.close()
         for helper in self._helpers:
             self._guardian.drop(helper.pid)
             helper.kill()
@@ -232,6 +245,8 @@ class Job:
 
     def _find(self, table: list[Process] | None = None) -> list[Process]:
         def is_root(process: Process) -> bool:
+            if self._reaper_was_killed and process in self._orphans:
+                return True
             return process.parent == self._reaper or process.group == self._group or process.identity in self._known
 
         members = with_descendants(read_processes() if table is None else table, is_root)

@@ -2,8 +2,8 @@
 
 It is a program of its own, because the ``holdfast`` process may have other children and may be killed. Its argument is
 the descriptor of a socket, from which it reads the command. It reports there in lines: ``started PID``, ``failed
-ERRNO``, ``signal NUMBER`` and ``ended RETURNCODE``. It starts with all signals blocked, and exits when it has no
-children left.
+ERRNO``, ``signal NUMBER``, ``ended RETURNCODE`` and ``done 0``. The command runs when ``holdfast`` has responded to
+``started`` with one byte. The program starts with all signals blocked, and is done when it has no children left.
 """
 
 from __future__ import annotations
@@ -71,24 +71,27 @@ def main(channel: int) -> None:
         return
     if child == 0:
         os.close(ready_writer)
-        if os.read(ready_reader, 1):  # The read is empty if the parent was killed.
+        if os.read(ready_reader, 1):  # The read is empty if the parent has ended.
             _restore_signals(mask)
             report(b"failed", _execute(command, environment))
         return
     # The command stays in the process group and session. This process leaves them before the command runs, because it
     # must neither die of a signal that is sent to them nor relay a second copy of it.
     os.setsid()
-    report(b"started", child)
     _relay(relayed, report)
-    os.write(ready_writer, b"1")
+    report(b"started", child)
+    if not os.read(channel, 1):
+        return
+    os.write(ready_writer, b"\n")  # ready_reader is still open here, so this succeeds even if the child was killed.
     with contextlib.suppress(ChildProcessError):
         while True:
             pid, status = os.wait()
             if pid == child:
                 child = 0  # a later descendant may get the same id
                 report(b"ended", os.waitstatus_to_exitcode(status))
+    report(b"done", 0)
 
 
 if __name__ == "__main__":
-    with contextlib.suppress(EOFError):  # the parent has ended before it sent the command
+    with contextlib.suppress(EOFError, ConnectionError):  # the parent has ended before the command could run
         main(int(sys.argv[1]))

@@ -79,9 +79,9 @@ class Foreground:
         try:
             await self._job.start(own_group=not has_terminal, mask=mask, relayed=FORWARDED)
             self._running = True
-            for number in self._early:
+            for number in self._early:  # Signals are still blocked in the command, so several copies merge into one.
                 self.signal(number)
-            status = await self._job.wait_for_command()
+            status = await self._job.run_command()
             # A signal may have reached both the command and this process. The loop calls its handler before a timer.
             await asyncio.sleep(_SETTLE_S)
             if self._was_stopped(status):

@@ -9,6 +9,7 @@ import signal
 import subprocess
 import sys
 
+import psutil
 import pytest
 
 import holdfast.sync
@@ -40,6 +41,7 @@ SHAPES = {
     "double_fork": "(setsid env -i sh worker &); exec sleep 100",
     "job_control": "bash -c 'set -m; sh worker & wait'; true",
 }
+SIDECAR_WITH_ORPHAN = ["sh", "-c", '(until [ -e ready ]; do sleep 0.05; done; sh worker &) & exec "$@"', "-"]
 
 
 class Scene:
@@ -57,6 +59,9 @@ class Scene:
     def worker(self):
         self.wait_for("pid")
         return int((self.folder / "pid").read_text())
+
+    def kill_parent(self):
+        os.kill(int((self.folder / "parent").read_text()), signal.SIGKILL)
 
     def wait_for(self, file):
         wait_until((self.folder / file).exists, f"the file {file!r}")
@@ -191,10 +196,53 @@ def test_guardian_kills_every_descendant_of_a_killed_or_stopped_wrapper(scene, n
     assert scene.process.wait(20) == (70 if number == signal.SIGSTOP else -number)
 
 
-def test_job_is_killed_when_the_commands_parent_is_killed(scene):
-    worker = scene.start("echo $PPID > parent; timeout 100 sh worker; true")
-    os.kill(int((scene.folder / "parent").read_text()), signal.SIGKILL)
+@pytest.mark.parametrize("shape", ["timeout", "double_fork"])
+def test_job_is_killed_when_the_commands_parent_is_killed(scene, shape):
+    worker = scene.start("echo $PPID > parent; " + SHAPES[shape])
+    scene.kill_parent()
     scene.check_next_holder_is_alone(worker)
+
+
+def test_job_is_killed_when_the_commands_parent_is_killed_during_the_cleanup(scene):
+    worker = scene.start("echo $PPID > parent; " + SHAPES["double_fork"])
+    scene.process.send_signal(signal.SIGUSR1)
+    scene.wait_for("asked")
+    scene.kill_parent()
+    scene.check_next_holder_is_alone(worker)
+
+
+def test_job_on_a_terminal_is_killed_when_all_helper_processes_are_killed(scene):
+    script = f"exec {HOLDFAST} lock {scene.name} -- sh -c '{SHAPES['double_fork']}'"
+    with Terminal(script, scene.settings, scene.folder) as shell:
+        worker = scene.worker()
+        for helper in psutil.Process(shell.process.pid).children():
+            with contextlib.suppress(psutil.NoSuchProcess):
+                helper.kill()
+        scene.check_next_holder_is_alone(worker)
+        assert shell.finish() == 128 + signal.SIGKILL
+
+
+def test_child_that_the_wrapper_inherited_survives_when_the_commands_parent_is_killed(scene):
+    prefix = ["sh", "-c", 'sh worker & exec "$@"', "-"]
+    sidecar = scene.start("echo $PPID > parent; : > ready; exec sleep 100", prefix=prefix)
+    scene.wait_for("ready")
+    scene.kill_parent()
+    assert scene.process.wait(20) == 128 + signal.SIGKILL
+    assert not gone(sidecar)
+
+
+def test_orphan_of_an_inherited_child_is_not_part_of_the_job(scene):
+    orphan = scene.start(": > ready; exec sleep 100", prefix=SIDECAR_WITH_ORPHAN)
+    scene.process.terminate()
+    assert scene.process.wait(20) == -signal.SIGTERM
+    assert not gone(orphan)
+    assert not (scene.folder / "asked").exists()
+
+
+def test_orphan_of_an_inherited_child_does_not_stay_a_zombie(scene):
+    orphan = scene.start(": > ready; exec sleep 100", prefix=SIDECAR_WITH_ORPHAN)
+    (scene.folder / "finish").touch()
+    wait_until(lambda: not psutil.pid_exists(orphan), "the orphan to be reaped")
 
 
 @pytest.mark.long
