@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import os
 import shlex
 import signal
@@ -13,11 +14,11 @@ from pathlib import Path
 
 import pytest
 
-from holdfast.cli import _job
+from holdfast.cli import _job, _orphans
 from holdfast.cli.exits import Exit, Stop
 from holdfast.cli.foreground import Foreground
 from holdfast.cluster import Guardian
-from tests.support.polling import wait_until
+from tests.support.polling import until, wait_until
 
 from ..support.optional import needs
 from .processes import gone
@@ -81,6 +82,18 @@ async def test_command_does_not_run_if_it_was_signalled_while_it_started(guardia
     command.signal(signal.SIGTERM)
     assert await command.run() == 128 + signal.SIGTERM
     assert not (tmp_path / "ran").exists()
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux lets a process adopt orphans")
+async def test_burst_of_exits_does_not_read_the_process_table_for_each_one(monkeypatch):
+    reads = []
+    with contextlib.closing(_orphans.Orphans()) as orphans:
+        orphans.start()
+        monkeypatch.setattr(_orphans, "read_processes", lambda: reads.append(None) or [])
+        for _ in range(50):
+            signal.raise_signal(signal.SIGCHLD)
+        await until(lambda: reads)
+    assert len(reads) == 1
 
 
 async def test_signal_after_command_exits_does_not_interrupt_cleanup(guardian: Guardian) -> None:

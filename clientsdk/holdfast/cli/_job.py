@@ -168,7 +168,9 @@ class Job:
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(timeout_s):
                 await self._read_report()
-                while self.running():  # noqa: ASYNC110 - the job's processes are not children of this process
+                while self.running():
+                    if self._reaper_was_killed:
+                        self.kill()  # This process may have got more children since the first kill.
                     await asyncio.sleep(_POLL_S)
                 return True
         return False

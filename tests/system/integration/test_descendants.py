@@ -60,8 +60,11 @@ class Scene:
         self.wait_for("pid")
         return int((self.folder / "pid").read_text())
 
-    def kill_parent(self):
-        os.kill(int((self.folder / "parent").read_text()), signal.SIGKILL)
+    def kill_parent(self, once_it_adopts=None):
+        parent = int((self.folder / "parent").read_text())
+        if once_it_adopts is not None:
+            wait_until(lambda: psutil.Process(once_it_adopts).ppid() == parent, "the worker to be an orphan")
+        os.kill(parent, signal.SIGKILL)
 
     def wait_for(self, file):
         wait_until((self.folder / file).exists, f"the file {file!r}")
@@ -199,7 +202,7 @@ def test_guardian_kills_every_descendant_of_a_killed_or_stopped_wrapper(scene, n
 @pytest.mark.parametrize("shape", ["timeout", "double_fork"])
 def test_job_is_killed_when_the_commands_parent_is_killed(scene, shape):
     worker = scene.start("echo $PPID > parent; " + SHAPES[shape])
-    scene.kill_parent()
+    scene.kill_parent(once_it_adopts=worker if shape == "double_fork" else None)
     scene.check_next_holder_is_alone(worker)
 
 
