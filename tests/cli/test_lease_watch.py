@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import signal
+import time
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -18,7 +19,7 @@ from tests.support.polling import wait_until
 from .processes import gone
 
 EXPIRING_S = 4.0
-"""A TTL that expires during a test, but leaves a busy machine time to start the command and to stop it."""
+"""A TTL that would expire during a test, but leaves a busy machine time to renew it."""
 LONG_S = 60.0
 """A TTL that cannot expire during a test."""
 
@@ -45,6 +46,18 @@ class Lease:
         return 0.0 if self.lost.done() else max(0.0, self.until - boottime_ms() / 1000)
 
 
+def watch_of_expiring_lease(guardian: Guardian) -> tuple[LeaseWatch, float]:
+    """Watch the last 6 s of a lease whose safety margin is 3 s. Also return its end as a Unix time."""
+    expires_at = time.time() + 6.0
+    lease = Lease(6.0)
+    return LeaseWatch(15.0, lease.remaining, lease.lost, guardian), expires_at
+
+
+def heartbeat(file: Path) -> str:
+    """Return a script that updates the file's modification time for as long as it runs."""
+    return f"while :; do echo >> {file}; sleep 0.02; done"
+
+
 @pytest.mark.parametrize(("ttl_s", "margin"), [(10, 2), (60, 12), (4, 1), (1, 0.5), (0.1, 0.05)])
 def test_safety_margin_before_lease_expiry_scales_with_the_ttl(ttl_s: float, margin: float) -> None:
     assert margin_s(ttl_s) == pytest.approx(margin)
@@ -66,30 +79,28 @@ async def test_command_does_not_start_under_lost_lease(guardian: Guardian, tmp_p
     assert not began.exists()
 
 
-async def test_command_is_stopped_before_unrenewed_lease_expires(guardian: Guardian) -> None:
-    lease = Lease(EXPIRING_S)
-    watch = LeaseWatch(EXPIRING_S, lease.remaining, lease.lost, guardian)
-    code, stopped = await watch.run(Foreground(["sleep", "60"], {}, guardian))
+async def test_command_is_stopped_before_unrenewed_lease_expires(guardian: Guardian, tmp_path: Path) -> None:
+    watch, expires_at = watch_of_expiring_lease(guardian)
+    alive = tmp_path / "alive"
+    code, stopped = await watch.run(Foreground(["sh", "-c", heartbeat(alive)], {}, guardian))
     assert (code, stopped) == (128 + signal.SIGTERM, True)
-    assert boottime_ms() / 1000 < lease.until
+    assert alive.stat().st_mtime < expires_at
 
 
 async def test_command_that_ignores_sigterm_is_killed_before_lease_expires(guardian: Guardian, tmp_path: Path) -> None:
-    lease = Lease(EXPIRING_S)
-    watch = LeaseWatch(EXPIRING_S, lease.remaining, lease.lost, guardian)
-    pids = tmp_path / "pids"
-    script = f"trap '' TERM; (while :; do sleep 0.02; done) & echo $! > {pids}; while :; do sleep 0.02; done"
+    watch, expires_at = watch_of_expiring_lease(guardian)
+    pids, alive = tmp_path / "pids", tmp_path / "alive"
+    script = f"trap '' TERM; ({heartbeat(alive)}) & echo $! > {pids}; {heartbeat(alive)}"
     code, stopped = await watch.run(Foreground(["sh", "-c", script], {}, guardian))
     assert (code, stopped) == (128 + signal.SIGKILL, True)
-    assert boottime_ms() / 1000 < lease.until
     wait_until(lambda: gone(int(pids.read_text())), "what the command started to end")
+    assert alive.stat().st_mtime < expires_at
 
 
 async def test_descendants_are_killed_when_the_command_is_stopped_because_of_its_lease(
     guardian: Guardian, tmp_path: Path
 ) -> None:
-    lease = Lease(EXPIRING_S)
-    watch = LeaseWatch(EXPIRING_S, lease.remaining, lease.lost, guardian)
+    watch, _ = watch_of_expiring_lease(guardian)
     pids = tmp_path / "pids"
     script = f"(trap '' TERM; while :; do sleep 0.02; done) & echo $! > {pids}; wait"
     code, stopped = await watch.run(Foreground(["sh", "-c", script], {}, guardian))
