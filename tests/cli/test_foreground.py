@@ -69,7 +69,7 @@ async def test_command_starts_only_after_its_parent_has_left_its_process_group(g
     slow = tmp_path / "slow_reaper.py"
     slow.write_text(f"""
 import os, runpy, time
-os.register_at_fork(after_in_parent=lambda: time.sleep(0.2))
+os.register_at_fork(after_in_parent=lambda: time.sleep(0.2))  # lets the child run first, as on a busy machine
 runpy.run_path({str(_job._REAPER)!r}, run_name="__main__")
 """)
     monkeypatch.setattr(_job, "_REAPER", slow)
@@ -214,6 +214,7 @@ async def test_runner_waits_for_a_descendant_on_systems_where_it_cannot_adopt_or
     guardian: Guardian, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(sys, "platform", "darwin")
+    monkeypatch.setattr(_orphans, "_prctl", None)
     monkeypatch.chdir(tmp_path)
     (tmp_path / "worker").write_text(
         "trap 'trap \"\" TERM; sleep 0.3; : > cleaned; exit' TERM; : > ready; while :; do sleep 0.02; done"
