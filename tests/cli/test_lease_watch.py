@@ -19,7 +19,7 @@ from tests.support.polling import wait_until
 from .processes import gone
 
 EXPIRING_S = 4.0
-"""A TTL that would expire during a test, but leaves a busy machine time to renew it."""
+"""A TTL that expires during a test, but leaves a busy machine time to start the command and to stop it."""
 LONG_S = 60.0
 """A TTL that cannot expire during a test."""
 
@@ -47,10 +47,10 @@ class Lease:
 
 
 def watch_of_expiring_lease(guardian: Guardian) -> tuple[LeaseWatch, float]:
-    """Watch the last 6 s of a lease whose safety margin is 3 s. Also return its end as a Unix time."""
-    expires_at = time.time() + 6.0
-    lease = Lease(6.0)
-    return LeaseWatch(15.0, lease.remaining, lease.lost, guardian), expires_at
+    """Watch a lease that is never renewed. Also return its end as a Unix time."""
+    expires_at = time.time() + EXPIRING_S
+    lease = Lease(EXPIRING_S)
+    return LeaseWatch(EXPIRING_S, lease.remaining, lease.lost, guardian), expires_at
 
 
 def heartbeat(file: Path) -> str:
