@@ -22,6 +22,8 @@ COORDINATING: Final = 4
 HARDENED: Final = 5
 """The level that adds FINISH, sealed sessions, releases that state on whose behalf they are made, remembered request
 ids, a work budget per entry, and label checks that do not depend on the interpreter."""
+DISTRIBUTED: Final = 6
+"""The level that lets a client register in its first batch."""
 NEWEST: Final = HARDENED
 
 KNOWN: Final = (OLDEST, NEWEST)

@@ -142,6 +142,8 @@ class Hello(Struct, array_like=True):
     address_version: int = 0
     writes: bytes = b""
     """The body of a WRITES message, with the numbers of the two nodes only."""
+    via: int = 0
+    """The node that forwards a router's connection to node ``to``, or 0 if the connection is direct."""
 
     def __repr__(self) -> str:
         return redacted(self, "key")

@@ -73,6 +73,8 @@ class Caller:
         self.role: str = ""
         self.node = 0
         self.identity = ""
+        self.via = 0
+        """The node that forwards this router's connection, or 0 if the connection is direct."""
         self.level = OLDEST
         """The newest level that the caller supports."""
         self.missed: set[int] = set()
@@ -378,7 +380,7 @@ class Listener:
             connection.close()
             return
         caller.role, caller.node, caller.identity = hello.role, hello.node, hello.identity
-        caller.level = hello.levels[1]
+        caller.level, caller.via = hello.levels[1], hello.via
         if hello.role == Role.NODE:
             self._clocks.heard(hello.node, hello.wall_ms)
         connection.body_bytes_max = MESSAGE_BYTES_MAX
@@ -501,6 +503,11 @@ class Listener:
     def routers(self) -> int:
         """The number of distinct router processes that are connected, excluding nodes that announce their address."""
         return len({caller.identity for caller in self._callers.values() if caller.role == Role.ROUTER} - {""})
+
+    @property
+    def direct_routers(self) -> set[str]:
+        """The identities of the routers that reach this node without the help of another node."""
+        return {each.identity for each in self._callers.values() if each.role == Role.ROUTER and not each.via} - {""}
 
     async def close(self) -> None:
         self._acceptor.close()
