@@ -24,7 +24,7 @@ HARDENED: Final = 5
 ids, a work budget per entry, and label checks that do not depend on the interpreter."""
 DISTRIBUTED: Final = 6
 """The level that lets a client register in its first batch."""
-NEWEST: Final = HARDENED
+NEWEST: Final = DISTRIBUTED
 
 KNOWN: Final = (OLDEST, NEWEST)
 
