@@ -13,9 +13,9 @@ from pathlib import Path
 from typing import Final, Self
 
 from holdfast.cluster import ServerProcess
+from loadtests.harness.relays import Relays
 
 from .cluster import ChaosCluster
-from .proxy import Proxies
 
 ANSWER_S: Final = 30.0
 LISTENS: Final = "the agent listens"
@@ -37,7 +37,7 @@ class Agent:
         self._cluster = cluster
         self.routers = dict(enumerate(cluster.urls.removeprefix("holdfast://").split(","), 1))
         """The routers' addresses by their host number in ``links``, where the agent is the hub."""
-        self.links = Proxies(len(self.routers), self.routers)
+        self.links = Relays(len(self.routers), self.routers)
         self.granted = self.granted_here = 0
         """The grant counts that the agent's processes reported shortly before they exited."""
 

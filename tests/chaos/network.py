@@ -12,8 +12,8 @@ import shutil
 import subprocess
 from typing import Protocol
 
-HUB = 0
-"""The host number of this process's own namespace."""
+from loadtests.harness.relays import HUB
+
 OWN = os.getpid() % 100_000
 """A number that is included in link names, so that two test processes do not collide."""
 _PREFIX = f"10.213.{OWN % 250}"

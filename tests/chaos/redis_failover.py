@@ -27,6 +27,7 @@ from holdfast.cluster import Guardian, Shape
 from holdfast.errors import HoldfastError
 from loadtests.compare.peers.redis import serves
 from loadtests.harness.leaders import leader_of
+from loadtests.harness.relays import Relays
 from loadtests.harness.servers import Server
 from loadtests.harness.tables import numbers, show, table_of
 from tests.support.ports import free_ports
@@ -38,7 +39,6 @@ from .history import History
 from .judge import overlaps, violations
 from .link_faults import both_ways
 from .network import HUB, Network
-from .proxy import Proxies
 from .recorder import Grant, Recorder, Wish
 from .redis_lock import RedisLock, connect
 from .workload import LOOK_S
@@ -71,7 +71,7 @@ class Holdfast:
     @classmethod
     @contextlib.asynccontextmanager
     async def running(cls, *, can_cut: bool = False) -> AsyncIterator[Holdfast]:
-        links = (Proxies if Need.NETWORK in missing_needs() else Network)(NODES) if can_cut else None
+        links = (Relays if Need.NETWORK in missing_needs() else Network)(NODES) if can_cut else None
         with ChaosCluster(shape=Shape(NODES, 1), links=links) as cluster:
             async with holdfast.connect(cluster.url, cluster.api_key) as sdk, connect(cluster.resp_url) as client:
                 yield cls(cluster, sdk, client)
@@ -101,7 +101,7 @@ class RedisWithReplica:
 
     def __init__(self, folder: Path, guardian: Guardian) -> None:
         self._ports = dict(zip((1, 2), free_ports(2), strict=True))
-        self._links = Proxies(2, {host: f"127.0.0.1:{port}" for host, port in self._ports.items()})
+        self._links = Relays(2, {host: f"127.0.0.1:{port}" for host, port in self._ports.items()})
         self._clients = {host: connect(f"redis://127.0.0.1:{port}") for host, port in self._ports.items()}
         self._servers = {}
         for host, port in self._ports.items():

@@ -15,6 +15,7 @@ from typing import Final
 import holdfast
 from holdfast.cluster import ClusterError, ClusterStatus
 from holdfast.errors import HoldfastError
+from loadtests.harness.relays import Relays
 
 from .agents import Agent, AgentFailed
 from .cluster import NODE_HOSTS, ChaosCluster, libfaketime
@@ -25,7 +26,6 @@ from .history import History
 from .judge import violations
 from .nemesis import Nemesis, Span
 from .network import Network
-from .proxy import Proxies
 from .recipes import JOB, ORDERS
 from .recorder import Recorder, Wish
 from .scene import READY_S
@@ -90,7 +90,7 @@ class Report:
 def make(plan: Plan, progress: Callable[[Nemesis], None]) -> Report:
     """Execute the plan, writing its files to ``plan.directory`` and calling ``progress`` periodically."""
     missing = missing_needs()
-    links = Proxies(HOSTS) if plan.proxies or Need.NETWORK in missing else Network(HOSTS)
+    links = Relays(HOSTS) if plan.proxies or Need.NETWORK in missing else Network(HOSTS)
     clients = plan.directory / "clients"
     clients.mkdir(parents=True)
     cluster = ChaosCluster(plan.directory / "cluster", links=links, routers=2, clocks=libfaketime())

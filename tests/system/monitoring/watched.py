@@ -19,7 +19,7 @@ import yaml
 
 from holdfast.cluster import LocalCluster, Shape
 from holdfast.cluster.certificates import ANY_NODE
-from tests.chaos.proxy import Proxies
+from loadtests.harness.relays import Relays
 from tests.support.ports import free_ports
 from tests.support.redis_server import RedisServer
 from tests.system.integration.running import HOLDFAST, holdfast
@@ -52,7 +52,7 @@ class WatchedCluster(LocalCluster):
         super().__init__(root / "cluster", shape=Shape(groups=1), tls=True)
         self.root, self.tls = root, self.directory / "tls"
         free = (f"127.0.0.1:{port}" for port in free_ports(2 * len(NODES) + 2))
-        self.links = Proxies(len(NODES), {node: next(free) for node in NODES})
+        self.links = Relays(len(NODES), {node: next(free) for node in NODES})
         self.metrics = {node: next(free) for node in NODES}
         self.agent_metrics, self._prometheus = free
         self._cleanup = contextlib.ExitStack()
