@@ -87,7 +87,7 @@ class Metrics:
         gauge(
             "node.up",
             lambda: (Observation(int(up), {"node": node}) for node, up in self._nodes().items()),
-            "Whether the router is connected to the node",
+            "Whether the router is connected directly to the node",
         )
         counter(
             "group.refused",

@@ -33,6 +33,7 @@ from .admission.priority import PriorityBudgets
 from .admission.sharing import Sharing
 from .console.service import Console
 from .deadlocks.detector import CURRENT_TEXT, DETECTED_TEXT, Deadlocks
+from .dispatch._isolation import Isolation
 from .dispatch.groups import Groups
 from .dispatch.nodes import NodeConnections
 from .dispatch.records import Outcome
@@ -62,7 +63,7 @@ if TYPE_CHECKING:
 
 ALONE_S = 2.0
 """The time without any node connection after which the router disconnects its clients, so that they try another
-router."""
+router. The SDKs and agents of releases before 0.6.0 do not leave a router by themselves."""
 
 log = logging.getLogger("holdfast.router")
 
@@ -158,6 +159,7 @@ class Router:
         )  # fmt: skip
         self._node_connections = self._links(formation, tls)
         self._groups.start(self._node_connections.live, self._requests.deliver)
+        self._isolation = Isolation(self.peers, lambda: self._groups.leaders)
         self._status: ClusterStatus = ClusterStatus(
             self._node_connections, self.peers, self._account, lambda: self.directory.routers
         )
@@ -253,13 +255,14 @@ class Router:
             on_refused=self._groups.refused,
             on_events=self._on_events,
             on_watched=self._watches.heard,
+            leaders=lambda: self._groups.leaders,
         )
 
     def _sdks(self, formation: FormationFile) -> ClientListener:
         return ClientListener(
             directory=self.directory,
             alone=lambda: self._alone,
-            serves_holders=lambda: self.ready,
+            serves_holders=self._serves_holders,
             signing_key_of=partial(signing_key, formation.secret),
             roles=self._groups.roles,
             on_batch=self._requests.on_batch,
@@ -299,11 +302,14 @@ class Router:
 
     @property
     def ready(self) -> bool:
-        """Whether the router can serve at least some requests.
+        """Whether a load balancer should send requests to this router.
 
-        A group without a leader affects all routers alike. Taking them out of service for that reason would harm the
+        A group that is down affects all routers alike. Taking them out of service for that reason would harm the
         clients whose locks are in other groups.
         """
+        return self._serves_holders() and not self._isolation.is_cut_off
+
+    def _serves_holders(self) -> bool:
         return self.directory.is_confirmed and any(self._groups.leaders.values())
 
     @property
@@ -359,6 +365,7 @@ class Router:
         self._budgets.close()
         self._watches.close()
         self._routes.close()
+        await self._isolation.close()
         self.peers.close()
         await self._seeker.close()
         await self._node_connections.close()

@@ -74,6 +74,7 @@ _MESSAGE_MODULES: Final = (
     *(f"holdfast.protocol.{name}" for name in ("relay", "tracing", "usage")),
     *(f"holdfast_shard.machine.{name}" for name in ("joins", "layout", "move_records", "quota_shares", "slot_moves")),
     *(f"holdfast_shard.node.{name}" for name in ("control_messages", "join_messages")),
+    "holdfast.servers._tunnels",
     "holdfast.servers.address_book",
     "holdfast_router.dispatch.decoders",
 )

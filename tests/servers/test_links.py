@@ -188,6 +188,15 @@ async def test_link_reconnects_if_the_peer_never_sends_a_welcome_message(monkeyp
     assert [trouble.partition(": ")[2] for trouble in link.troubles] == ["no WELCOME within 0.05 s"]
 
 
+async def test_dial_limit_grows_until_a_slow_peer_is_reached(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(links, "LINK_DIAL_S", 0.02)
+    call_later = asyncio.get_running_loop().call_later
+    async with server(lambda *message: call_later(0.06, welcome_and_pong, *message)) as (address, _):
+        link = Link(address)
+        async with link.kept():
+            await until(lambda: link.welcomed)
+
+
 async def test_refused_link_is_reported_once_and_backs_off_until_it_is_accepted(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

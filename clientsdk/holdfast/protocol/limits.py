@@ -145,6 +145,8 @@ LINK_SILENT_LOOKS: Final = 3
 is longer than an election or a slow disk sync."""
 LINK_DIAL_S: Final = 2.0
 """The time limit for connecting to a server and receiving its WELCOME."""
+LINK_DIAL_S_MAX: Final = 8.0
+"""The value up to which that limit doubles after each timeout. A higher one would delay the use of a repaired link."""
 LINK_RETRY_S_MIN: Final = 0.05
 LINK_RETRY_S_MAX: Final = 1.0
 """The longest pause between connection attempts. The pause doubles each time and is reset by a WELCOME."""

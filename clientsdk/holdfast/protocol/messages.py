@@ -103,6 +103,10 @@ class Msg(enum.IntEnum):
     """Node to node and node to router, at every change: :class:`holdfast.servers.address_book.Addresses`."""
     WRITES = 41
     """Node to node, from level 5 on: ``dict[str, int]``, the last synced write number of each identity."""
+    TO_NODE = 42
+    """Router to node, and that node to another: a segment of a tunnel. Both nodes must support level 6."""
+    TO_ROUTER = 43
+    """A segment of a tunnel in the opposite direction."""
 
 
 class Role(enum.StrEnum):
@@ -142,8 +146,8 @@ class Hello(Struct, array_like=True):
     address_version: int = 0
     writes: bytes = b""
     """The body of a WRITES message, with the numbers of the two nodes only."""
-    via: int = 0
-    """The node that forwards a router's connection to node ``to``, or 0 if the connection is direct."""
+    meta_version: int = -1
+    """The version of the meta record that the sending router has. The node sends META only if its own is newer."""
 
     def __repr__(self) -> str:
         return redacted(self, "key")

@@ -296,9 +296,9 @@ class Connection(asyncio.Protocol):
         self._closing = False
         self._error: Exception | None = None
         self._timer: asyncio.TimerHandle | None = None
-        self._heard = False
-        """Whether any data arrived since the last check. Setting a flag on each read is cheaper than reading a
-        clock."""
+        self.received_bytes = 0
+        self._checked_bytes = -1
+        """The value of ``received_bytes`` at the last check for silence. Counting is cheaper than reading a clock."""
         self._silent_looks = 0
         self.paused = False
         self.closed = False
@@ -350,7 +350,7 @@ class Connection(asyncio.Protocol):
                 self.flush()
 
     def _dispatch(self, data: bytes) -> None:
-        self._heard = True
+        self.received_bytes += len(data)
         on_message, receivers, splitter = self._on_message, self.receivers, self._splitter
         messages: Iterable[tuple[int, int, int, bytes | None]] = ()
         if not splitter.unfinished and len(data) >= HEADER_BYTES:
@@ -383,12 +383,11 @@ class Connection(asyncio.Protocol):
         of its data. Silence is counted in checks, not in seconds. A process that was suspended or busy therefore reads
         the pending data before its next check, and does not mistake its own pause for the peer's.
         """
-        self._heard = True
         self._timer = self._loop.call_later(LINK_LOOK_S, self._look)
 
     def _look(self) -> None:
-        self._silent_looks = 0 if self._heard else self._silent_looks + 1
-        self._heard = False
+        self._silent_looks = self._silent_looks + 1 if self.received_bytes == self._checked_bytes else 0
+        self._checked_bytes = self.received_bytes
         if self._silent_looks >= LINK_SILENT_LOOKS:
             self.abort(TimeoutError(f"nothing was received from the peer for {LINK_SILENT_LOOKS * LINK_LOOK_S:g} s"))
             return

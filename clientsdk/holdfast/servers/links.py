@@ -15,7 +15,7 @@ from typing import Final
 from holdfast.protocol.addresses import join_address, split_address
 from holdfast.protocol.errors import BadMessage, HoldfastError, WrongCluster
 from holdfast.protocol.frames import UNREADABLE, encode
-from holdfast.protocol.limits import LINK_DIAL_S, LINK_RETRY_S_MAX, LINK_RETRY_S_MIN
+from holdfast.protocol.limits import LINK_DIAL_S, LINK_DIAL_S_MAX, LINK_RETRY_S_MAX, LINK_RETRY_S_MIN
 from holdfast.protocol.messages import Hello, Msg, Welcome, decode_refusal, decode_welcome
 from holdfast.protocol.stream import Connection
 from holdfast.protocol.tls import LinkTls
@@ -80,6 +80,7 @@ class Dialer:
     ``hello`` and ``tls`` are called for each attempt. If ``tls`` returns None, the connection is plaintext.
     ``on_wrong_server`` is called after each attempt that reached a server other than the intended one.
     ``delay_s`` is an additional wait before the first attempt, and after a connection has ended.
+    ``tunnel`` connects each attempt's connection by other means than a socket, and may raise ``OSError``.
     """
 
     def __init__(
@@ -94,11 +95,14 @@ class Dialer:
         on_trouble: Callable[[str], None],
         on_wrong_server: Callable[[], None] = lambda: None,
         delay_s: float = 0.0,
+        tunnel: Callable[[Connection], None] | None = None,
     ) -> None:
         self.address = ""
         """The address of the current attempt."""
         self._on_wrong_server = on_wrong_server
         self._delay_s = delay_s
+        self._tunnel = tunnel
+        self._limit_s = LINK_DIAL_S
         self._address = address
         self._tls = tls
         self._hello = hello
@@ -131,7 +135,9 @@ class Dialer:
             if self._welcomed:
                 # Reset the backoff only after WELCOME, so that a peer that accepts and then refuses is not retried
                 # thirty times a second.
-                pause_s = LINK_RETRY_S_MIN
+                pause_s, self._limit_s = LINK_RETRY_S_MIN, LINK_DIAL_S
+            elif isinstance(trouble, TimeoutError):
+                self._limit_s = min(2 * self._limit_s, LINK_DIAL_S_MAX)
             # Add jitter, so that servers that disconnected together do not reconnect in lockstep.
             await asyncio.sleep(pause_s * random.uniform(0.5, 1.0))  # noqa: S311 - not used for security
             pause_s = min(2 * pause_s, LINK_RETRY_S_MAX)
@@ -167,8 +173,12 @@ class Dialer:
 
         connection: Connection | None = None
         try:
-            async with asyncio.timeout(LINK_DIAL_S):
-                connection = await open_link(lambda: Connection(on_message, on_closed), address, self._tls())
+            async with asyncio.timeout(self._limit_s):
+                if self._tunnel is not None:
+                    connection = Connection(on_message, on_closed)
+                    self._tunnel(connection)
+                else:
+                    connection = await open_link(lambda: Connection(on_message, on_closed), address, self._tls())
                 connection.send(Msg.HELLO, 0, 0, encode(self._hello()))
                 await greeted.wait()
             return await ended
@@ -193,4 +203,4 @@ class Dialer:
         reason = (type(trouble), getattr(trouble, "errno", None))
         if self._log_throttle.due(reason):
             self._has_complained = True
-            self._on_trouble(f"{address}: {str(trouble) or f'no WELCOME within {LINK_DIAL_S:g} s'}")
+            self._on_trouble(f"{address}: {str(trouble) or f'no WELCOME within {self._limit_s:g} s'}")

@@ -1,10 +1,14 @@
-"""The router's connections to the nodes: one per node, with automatic reconnection."""
+"""The router's connections to the nodes: one per node, with automatic reconnection.
+
+A connection is either direct or a tunnel through another node (ADR 18). The rest of the router sees no difference.
+"""
 
 from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, field
 from functools import partial
 from typing import Any
 
@@ -12,7 +16,7 @@ import msgspec
 
 from holdfast.protocol.frames import encode
 from holdfast.protocol.layout import Layout
-from holdfast.protocol.levels import HARDENED, KNOWN
+from holdfast.protocol.levels import DISTRIBUTED, HARDENED, KNOWN
 from holdfast.protocol.limits import PROTOCOL_VERSION
 from holdfast.protocol.messages import (
     Beat,
@@ -32,17 +36,33 @@ from holdfast.protocol.messages import (
 )
 from holdfast.protocol.stream import Connection
 from holdfast.protocol.tls import Certificates
+from holdfast.servers._tunnels import Tunnels
 from holdfast.servers.address_book import AddressBook, decode_addresses
 from holdfast.servers.formation import FormationFile
 from holdfast.servers.links import Dialer
 
 from ..peers import Peers
+from ._detours import CHECK_S, Liveness, choose_detours
 
 log = logging.getLogger("holdfast.router")
 
 
+@dataclass(slots=True)
+class _Link:
+    """The state of the connection that the router uses for a node."""
+
+    via: int
+    """The node in the middle of the tunnel, or 0 if the connection is direct."""
+    tunnels: Tunnels
+    """The tunnels to other nodes that this connection carries."""
+    liveness: Liveness = field(default_factory=Liveness)
+
+
 class NodeConnections:
-    """Maintains the connections to all nodes and passes their messages to callbacks. Call :meth:`keep` to connect."""
+    """Maintains the connections to all nodes and passes their messages to callbacks. Call :meth:`keep` to connect.
+
+    ``leaders`` returns the leader of each group, as far as the router knows it.
+    """
 
     def __init__(
         self,
@@ -60,10 +80,14 @@ class NodeConnections:
         on_refused: Callable[[int, int, Refusal], None],
         on_events: Callable[[int, bytes], None],
         on_watched: Callable[[int, int, bytes], None],
+        leaders: Callable[[], Mapping[int, int]] = dict,
     ) -> None:
         self.cluster = formation.cluster
         self._secret = formation.secret
         self._formed = {record.node for record in formation.nodes}
+        self._formed_members = {record.group: record.members for record in formation.groups}
+        self._leaders = leaders
+        self._meta_version = -1
         self._peers = peers
         self._tls = tls
         self._on_up = on_up
@@ -78,6 +102,9 @@ class NodeConnections:
         self._on_watched = on_watched
         self._book = AddressBook(self._redial)
         self._dialers: dict[int, asyncio.Task[None]] = {}
+        self._detours: dict[tuple[int, int], asyncio.Task[None]] = {}
+        """The tasks that open or keep a tunnel, by node and node in the middle."""
+        self._links: dict[int, _Link] = {}
         self.live: dict[int, Connection] = {}
         """The open connections, by node."""
         self.levels: dict[int, int] = {}
@@ -85,6 +112,7 @@ class NodeConnections:
         self._asked: dict[int, asyncio.Future[bytes]] = {}
         self._next_request = 0
         self._is_closed = False
+        self._timer = asyncio.get_running_loop().call_later(CHECK_S, self._check_links)
 
     def keep(self, addresses: dict[int, str], version: int = 0) -> None:
         """Maintain a connection to exactly the given nodes, and reconnect to a node whose address has changed.
@@ -92,6 +120,7 @@ class NodeConnections:
         ``version`` is that of the meta record with these addresses, or 0 if they come from the formation. An address
         that a node reports for itself takes precedence.
         """
+        self._meta_version = version or -1
         self._book.follow(addresses, version)
 
     def met(self, address: str, welcome: Welcome) -> None:
@@ -110,8 +139,35 @@ class NodeConnections:
                 old.cancel()
             self._dialers[node] = asyncio.create_task(self._dial(node), name=f"dial node {node}")
 
-    async def _dial(self, node: int) -> None:
-        await self._dialer(node).run()
+    async def _dial(self, node: int, via: int = 0) -> None:
+        await self._dialer(node, via).run()
+
+    def _check_links(self) -> None:
+        """Start the tunnels that may lead to a missing leader, and stop the attempts that are no longer needed."""
+        self._timer = asyncio.get_running_loop().call_later(CHECK_S, self._check_links)
+        for node, link in self._links.items():
+            link.liveness.check(self.live[node].received_bytes)
+        known, responsive = self.addresses, self.responsive
+        wanted = {(node, link.via) for node, link in self._links.items() if link.via}
+        if not responsive.issuperset(known):
+            forwarders = {node for node in responsive if self.levels[node] >= DISTRIBUTED}
+            wanted |= choose_detours(self._members(), self._leaders(), responsive, forwarders)
+        wanted = {(node, via) for node, via in wanted if node in known}
+        for detour in sorted(self._detours.keys() - wanted):
+            self._detours.pop(detour).cancel()
+        for node, via in sorted(wanted - self._detours.keys()):
+            self._detours[node, via] = asyncio.create_task(self._dial(node, via), name=f"dial node {node} via {via}")
+
+    def _members(self) -> dict[int, tuple[int, ...]]:
+        """Return the nodes that may lead each group."""
+        if self.layout is None:
+            return self._formed_members
+        return {each.group: (*each.voters, *each.newcomers, *each.withdrawing) for each in self.layout.groups}
+
+    @property
+    def responsive(self) -> set[int]:
+        """The connected nodes whose responses are not overdue."""
+        return {node for node, link in self._links.items() if link.liveness.is_responsive}
 
     @property
     def alone(self) -> bool:
@@ -128,8 +184,8 @@ class NodeConnections:
         return self._book.layout
 
     def up(self) -> dict[int, bool]:
-        """Return whether each node is connected."""
-        return {node: node in self.live for node in self.addresses}
+        """Return whether each node is connected directly."""
+        return {node: node in self._links and not self._links[node].via for node in self.addresses}
 
     async def status(self, node: int, timeout_s: float, tenants: Sequence[int] = ()) -> Any:
         """Return a node's status, including the usage of ``tenants`` on that node, or None if it does not respond."""
@@ -158,45 +214,78 @@ class NodeConnections:
         finally:
             del self._asked[request]
 
-    def _dialer(self, node: int) -> Dialer:
+    def _dialer(self, node: int, via: int) -> Dialer:
+        """Return a dialer for the direct connection to a node or, unless ``via`` is 0, for a tunnel to it."""
+
+        def hello() -> Hello:
+            return Hello(
+                PROTOCOL_VERSION, Role.ROUTER, self._secret, self.cluster, 0, self._peers.me.identity, levels=KNOWN,
+                to=node, meta_version=self._meta_version,
+            )  # fmt: skip
+
         def on_welcome(connection: Connection, welcome: Welcome) -> None:
-            self._book.welcomed(node, dialer.address, welcome, partial(self._book.merge_from, welcome.node))
-            if self._dialers.get(node) is not task:
-                connection.abort()  # the node has been removed, or it advertises another address
-                return
-            connection.receivers[Msg.ANSWERS] = self._on_answers
-            connection.receivers[Msg.TIMES] = self._on_times
-            self.live[node], self.levels[node] = connection, welcome.levels[1]
-            if welcome.levels[1] >= HARDENED:
-                self._peers.node_up(node, connection)
-            self._on_up()
+            if via:
+                self.met(dialer.address, welcome)
+                is_wanted = self._detours.get((node, via)) is task and node not in self.responsive
+            else:
+                self._book.welcomed(node, dialer.address, welcome, partial(self._book.merge_from, welcome.node))
+                is_wanted = self._dialers.get(node) is task  # unless it has been removed, or has another address
+            if is_wanted:
+                self._use(node, via, connection, welcome.levels[1])
+            else:
+                connection.abort()
 
-        def on_closed(connection: Connection) -> None:
-            if self.live.get(node) is connection:
-                del self.live[node]
-                self._peers.node_down(node)
-                self._on_down(node)
+        def on_trouble(why: str) -> None:
+            if not via:
+                log.warning("cannot connect to a node", extra={"node": node, "why": why})
 
-        tls, joined, identity = self._tls, node not in self._formed, self._peers.me.identity
-        hello = Hello(PROTOCOL_VERSION, Role.ROUTER, self._secret, self.cluster, 0, identity, levels=KNOWN, to=node)
-        task = self._dialers[node]
+        tls, joined, task = self._tls, node not in self._formed, asyncio.current_task()
         dialer: Dialer = Dialer(
-            lambda: self._book.next_attempt(node, list(self.live)),
-            lambda: hello,
+            lambda: f"node {node} via {via}" if via else self._book.next_attempt(node, list(self.live)),
+            hello,
             tls=lambda: tls.toward_node(node, self.cluster, joined=joined) if tls is not None else None,
             on_welcome=on_welcome,
             on_message=partial(self._received, node),
-            on_closed=on_closed,
-            on_trouble=lambda why: log.warning("cannot connect to a node", extra={"node": node, "why": why}),
+            on_closed=partial(self._closed, node),
+            on_trouble=on_trouble,
             on_wrong_server=lambda: self._book.displaced(node),
+            tunnel=partial(self._open_tunnel, node, via) if via else None,
         )
         return dialer
+
+    def _open_tunnel(self, node: int, via: int, connection: Connection) -> None:
+        if via not in self._links:
+            raise ConnectionError(f"node {via} is not connected")
+        self._links[via].tunnels.open(node, connection)
+
+    def _use(self, node: int, via: int, connection: Connection, level: int) -> None:
+        """Switch to a new connection to a node. The requests in flight on the old one are sent again."""
+        if node in self.live:
+            self.live[node].abort()
+        if via:
+            log.warning("a node is reachable only through another node", extra={"node": node, "via": via})
+        connection.receivers[Msg.ANSWERS] = self._on_answers
+        connection.receivers[Msg.TIMES] = self._on_times
+        self.live[node], self.levels[node] = connection, level
+        self._links[node] = _Link(via, Tunnels(connection))
+        if level >= HARDENED:
+            self._peers.node_up(node, connection)
+        self._on_up()
+
+    def _closed(self, node: int, connection: Connection) -> None:
+        if self.live.get(node) is connection:
+            del self.live[node]
+            self._links.pop(node).tunnels.close()
+            self._peers.node_down(node)
+            self._on_down(node)
 
     def _received(self, node: int, connection: Connection, kind: int, group: int, request: int, body: bytes) -> None:
         if kind == Msg.EVENTS:
             self._on_events(group, body)
         elif kind == Msg.WATCHED:
             self._on_watched(node, request, body)
+        elif kind == Msg.PONG:
+            self._links[node].liveness.progress(connection.received_bytes)
         elif kind == Msg.ROLES:
             self._on_roles(node, decode_roles(body))
         elif kind == Msg.META:
@@ -222,6 +311,8 @@ class NodeConnections:
 
     async def close(self) -> None:
         self._is_closed = True
-        for task in self._dialers.values():
+        self._timer.cancel()
+        tasks = [*self._detours.values(), *self._dialers.values()]
+        for task in tasks:
             task.cancel()
-        await asyncio.gather(*self._dialers.values(), return_exceptions=True)
+        await asyncio.gather(*tasks, return_exceptions=True)

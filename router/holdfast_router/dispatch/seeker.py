@@ -8,7 +8,7 @@ from collections.abc import Callable, Sequence
 from contextlib import closing
 from typing import Final
 
-from holdfast.protocol.limits import LINK_DIAL_S
+from holdfast.protocol.limits import LINK_DIAL_S_MAX
 from holdfast.protocol.tls import Certificates
 from holdfast.servers.formation import FormationFile
 from holdfast.servers.links import resolve_all
@@ -55,14 +55,14 @@ class Seeker:
             await asyncio.sleep(CHECK_S)
 
     async def _search(self, name: str) -> None:
-        addresses, errors = await resolve_all([name])
+        addresses, errors = await resolve_all([name], LINK_DIAL_S_MAX)
         if name in errors:
             self._complain(name, errors[name])
         await asyncio.gather(*map(self._ask, addresses))
 
     async def _ask(self, address: str) -> None:
         try:
-            async with asyncio.timeout(LINK_DIAL_S):
+            async with asyncio.timeout(LINK_DIAL_S_MAX):
                 with closing(await visit(self._formation, address, self._tls)) as node:
                     self._node_connections.met(address, node.welcome)
         except FAILURES as error:

@@ -318,8 +318,8 @@ class ClientListener:
     ) -> None:
         """Handle a batch of a client that connected while the router had no meta group.
 
-        A client that sends a holder's operation stays. One that has only new work is disconnected, because SDKs keep a
-        working connection, and another router may still reach the meta group.
+        A client that sends a holder's operation stays. One that has only new work is disconnected, because SDKs of
+        releases before 0.6.0 keep a working connection, and another router may still reach the meta group.
         """
         try:
             batch = decode_leases(decode_traced_request(body).batch)

@@ -11,7 +11,7 @@ from functools import partial
 from itertools import islice
 from typing import Final
 
-from holdfast.protocol.errors import Code, HoldfastError
+from holdfast.protocol.errors import Code, HoldfastError, Unauthenticated
 from holdfast.protocol.frames import UNREADABLE, Event, encode
 from holdfast.protocol.levels import HARDENED, KNOWN, OLDEST
 from holdfast.protocol.limits import (
@@ -35,8 +35,10 @@ from holdfast.protocol.messages import (
 )
 from holdfast.protocol.stream import Connection, turn_end
 from holdfast.protocol.tls import Certificates, names_shown
+from holdfast.servers._tunnels import Tunnel
 from holdfast.servers.connections import Acceptor, NewConnections, host_of
 
+from ._forwarding import Forwarder
 from .admission import Admission
 from .environment import Clocks
 from .members import Members
@@ -73,8 +75,8 @@ class Caller:
         self.role: str = ""
         self.node = 0
         self.identity = ""
-        self.via = 0
-        """The node that forwards this router's connection, or 0 if the connection is direct."""
+        self.is_forwarded = isinstance(connection.transport, Tunnel)
+        """Whether the caller is a router that has connected through another node."""
         self.level = OLDEST
         """The newest level that the caller supports."""
         self.missed: set[int] = set()
@@ -98,7 +100,7 @@ class Listener:
         on_peer_closed: Callable[[int, Connection], None],
         status: Callable[[list[int]], dict[str, object]],
         roles: Callable[[], list[GroupRole]],
-        greeting: Callable[[], list[tuple[Msg, bytes]]],
+        greeting: Callable[[int], list[tuple[Msg, bytes]]],
         on_balancer: Callable[[Connection], None],
         clocks: Clocks,
         on_level: Callable[[int, int, int, Told], None],
@@ -133,6 +135,7 @@ class Listener:
         self._turn_end = turn_end()
         self._new = NewConnections("node")
         self._relay = Relay(self._loop.call_later)
+        self.forwarder = Forwarder(self._accept)
         self._acceptor = Acceptor(
             self._accept, tls=(lambda: tls.listening) if tls is not None else None, on_failed=self._new.log_refused
         )
@@ -214,7 +217,7 @@ class Listener:
             return
         if kind == Msg.PEER and caller.role == Role.NODE:
             pass  # the message is too large
-        elif not caller.role and kind == Msg.JOIN and body is not None:
+        elif not caller.role and kind == Msg.JOIN and body is not None and not caller.is_forwarded:
             self._on_join(connection, body)
         elif not caller.role or kind == Msg.HELLO:
             self._on_hello(caller, kind, body)
@@ -245,10 +248,10 @@ class Listener:
 
     def _on_relay(self, caller: Caller, kind: int, request: int, body: bytes) -> None:
         try:
-            if kind == Msg.ROUTERS:
-                self._relay.described(caller.identity, caller.connection, body)
-            else:
+            if kind == Msg.RELAY:
                 self._relay.forward(body)
+            elif caller.identity:
+                self._relay.described(caller.identity, caller.connection, body)
         except UNREADABLE as error:
             self._refuse(caller.connection, request, Refusal(Code.BAD_MESSAGE, f"invalid message for routers: {error}"))
 
@@ -369,6 +372,8 @@ class Listener:
         try:
             hello = self._new.hello(connection, kind, body)
             self._admission.check_hello(hello)
+            if caller.is_forwarded and hello.role != Role.ROUTER:
+                raise Unauthenticated(f"the role in a tunnel must be router, got {hello.role}")
             if self._tls is not None:
                 self._admission.check_names(hello.role, hello.node, names_shown(connection.transport))
         except HoldfastError as error:
@@ -380,7 +385,7 @@ class Listener:
             connection.close()
             return
         caller.role, caller.node, caller.identity = hello.role, hello.node, hello.identity
-        caller.level, caller.via = hello.levels[1], hello.via
+        caller.level = hello.levels[1]
         if hello.role == Role.NODE:
             self._clocks.heard(hello.node, hello.wall_ms)
         connection.body_bytes_max = MESSAGE_BYTES_MAX
@@ -397,11 +402,12 @@ class Listener:
         if hello.role in (Role.ROUTER, Role.NODE, Role.BALANCER):
             connection.watch()
         if hello.role == Role.ROUTER:
-            for kind, said in self._greeting():
+            for kind, said in self._greeting(hello.meta_version):
                 connection.send(kind, 0, 0, said)
             connection.send(Msg.ROLES, 0, 0, encode(self._roles()))
             if hello.identity:  # a node that announces its address uses this role without an identity
                 self._relay.connected(hello.identity, connection)
+                self.forwarder.add_router(connection)
         elif hello.role == Role.BALANCER:
             connection.send(Msg.ROLES, 0, 0, encode(self._roles()))
             self._on_balancer(connection)
@@ -507,7 +513,8 @@ class Listener:
     @property
     def direct_routers(self) -> set[str]:
         """The identities of the routers that reach this node without the help of another node."""
-        return {each.identity for each in self._callers.values() if each.role == Role.ROUTER and not each.via} - {""}
+        routers = (caller for caller in self._callers.values() if caller.role == Role.ROUTER)
+        return {router.identity for router in routers if not router.is_forwarded} - {""}
 
     async def close(self) -> None:
         self._acceptor.close()

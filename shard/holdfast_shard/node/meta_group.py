@@ -59,9 +59,9 @@ class MetaWatch:
         """Whether this replica has caught up with a leader since the node started."""
         self._timer: asyncio.TimerHandle | None = None
 
-    def greeting(self) -> list[tuple[Msg, bytes]]:
-        """Return the messages to send to a router that has just connected."""
-        said = [(Msg.META, encode(self._told))]
+    def greeting(self, known_version: int = -1) -> list[tuple[Msg, bytes]]:
+        """Return the messages to send to a router that has just connected with this version of the record."""
+        said = [(Msg.META, encode(self._told))] if self._told.version > known_version else []
         if self._has_followed:
             said.append(self._heartbeat())
         return said

@@ -72,6 +72,8 @@ class Peers:
         self._on_connected = on_connected
         self._on_disconnected = on_disconnected
         self.on_message = on_message
+        self.on_link: Callable[[int, Connection, int], None] | None = None
+        """The callback for each new connection, with the peer's node number and the newest level that it supports."""
         self._live: dict[int, Connection] = {}
         self._informed: set[int] = set()
         """The connected peers that accept MEMBERS and WRITES messages."""
@@ -165,13 +167,13 @@ class Peers:
             self._stop_dialing(peer)
             if peer in self._unreached:
                 log.info("connected again", extra={"peer": peer})
-            self._use(peer, connection, bool(hello.address))
+            self._use(peer, connection, bool(hello.address), hello.levels[1])
         if not hello.address:
             self._members.book.met_earlier_release(peer)
         elif 0 <= hello.address_version <= VERSION_MAX:
             self._members.learn(Addresses({peer: Reported(hello.address, hello.address_version)}))
 
-    def _use(self, peer: int, connection: Connection, is_informed: bool) -> None:
+    def _use(self, peer: int, connection: Connection, is_informed: bool, level: int) -> None:
         assert self.on_message is not None
         old = self._live.get(peer)
         self._live[peer] = connection
@@ -180,6 +182,8 @@ class Peers:
         connection.receivers[Msg.PEER] = partial(self.on_message, peer)
         connection.receivers[Msg.MEMBERS] = partial(self._on_members, connection)
         connection.receivers[Msg.WRITES] = partial(self._on_writes, connection)
+        if self.on_link is not None:
+            self.on_link(peer, connection, level)
         if is_informed:
             self._informed.add(peer)
         else:
@@ -231,7 +235,7 @@ class Peers:
                 connection.abort()
                 return
             self._clocks.heard(peer, welcome.wall_ms)
-            self._use(peer, connection, bool(welcome.members))
+            self._use(peer, connection, bool(welcome.members), welcome.levels[1])
             if welcome.members:
                 connection.send(Msg.MEMBERS, 0, 0, members.encoded())
 

@@ -213,13 +213,14 @@ class Node:
             on_peer_closed=self.peers.closed,
             status=self.status,
             roles=self.roles.current,
-            greeting=lambda: [] if self._meta is None else self._meta.watch.greeting(),
+            greeting=lambda version: [] if self._meta is None else self._meta.watch.greeting(version),
             on_balancer=self._meta_leader_connected,
             clocks=self.clocks,
             on_level=self._on_level,
             on_backup=self._snapshots.respond,
             on_join=self._joins.serve,
         )
+        self.peers.on_link = self.listener.forwarder.add_peer
         self._start_meta_duties()
         self.keeper.follow(self.members.layout)
 

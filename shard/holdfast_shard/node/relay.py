@@ -27,19 +27,23 @@ class Relay:
 
     def connected(self, identity: str, connection: Connection) -> None:
         """Add a router. It counts as a router of an earlier release until it describes itself."""
-        self._connected[identity] = connection, RouterRecord(identity, host_of(connection), is_peer=False)
-        self._departed.pop(identity, None)
-        self._announce()
+        if identity not in self._connected or not self._connected[identity][1].is_peer:
+            self._connected[identity] = connection, RouterRecord(identity, host_of(connection), is_peer=False)
+            self._departed.pop(identity, None)
+            self._announce()
 
     def described(self, identity: str, connection: Connection, body: bytes) -> None:
-        """Store a router's description of itself. Raise one of ``UNREADABLE`` if it is malformed."""
+        """Store a router's description of itself. Raise one of ``UNREADABLE`` if it is malformed.
+
+        A router may try several connections at once, and describes itself on the one that it uses.
+        """
         record = decode_router(body)
-        if self._is_current(identity, connection):
-            self._connected[identity] = connection, replace(record, identity=identity)
-            # A failed router that this one replaces must not reappear when this one is shut down.
-            place = record.host, record.address
-            self._departed = {key: each for key, each in self._departed.items() if (each.host, each.address) != place}
-            self._announce()
+        self._connected[identity] = connection, replace(record, identity=identity)
+        self._departed.pop(identity, None)
+        # A failed router that this one replaces must not reappear when this one is shut down.
+        place = record.host, record.address
+        self._departed = {key: each for key, each in self._departed.items() if (each.host, each.address) != place}
+        self._announce()
 
     def disconnected(self, identity: str, connection: Connection) -> None:
         if not self._is_current(identity, connection):
@@ -63,7 +67,7 @@ class Relay:
                 connection.send(Msg.RELAY, 0, 0, body)
 
     def _is_current(self, identity: str, connection: Connection) -> bool:
-        """Return whether this is the router's latest connection. A router can reconnect before its old one closes."""
+        """Return whether the router uses this connection. A router can reconnect before its old one closes."""
         return identity in self._connected and self._connected[identity][0] is connection
 
     def _forget(self, record: RouterRecord) -> None:

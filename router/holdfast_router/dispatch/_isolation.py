@@ -1,0 +1,49 @@
+"""Distinguishes a router that is cut off from a group from a group that is down."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable
+from typing import Final
+
+from ..peers import Peers, Query
+
+COMPARE_S: Final = 1.0
+REACHED_GROUPS: Final[Query[bool, list[int]]] = Query("reached groups", bool, list[int])
+"""The query for the groups whose leaders a router reaches. The request has no meaning."""
+
+log = logging.getLogger("holdfast.router")
+
+
+class Isolation:
+    """Compares this router with the others while it lacks a leader. ``leaders`` returns each group's leader, or 0."""
+
+    def __init__(self, peers: Peers, leaders: Callable[[], dict[int, int]]) -> None:
+        self.is_cut_off = False
+        """Whether another router serves all groups that this one serves, and more. It cannot be true of all."""
+        self._peers = peers
+        self._leaders = leaders
+        peers.serve(REACHED_GROUPS, lambda _: self._reached())
+        self._task = asyncio.create_task(self._compare(), name="compare routers")
+
+    def _reached(self) -> list[int]:
+        return [group for group, leader in self._leaders().items() if leader]
+
+    async def _compare(self) -> None:
+        while True:
+            others: list[list[int]] = []
+            if not all(self._leaders().values()):
+                gathered = await self._peers.gather(REACHED_GROUPS, True)
+                others = [groups for router, groups in gathered.responses.items() if router != self._peers.me]
+            before = self._reached()
+            # The pause precedes the comparison, because the others may merely have learned of a new leader sooner.
+            await asyncio.sleep(COMPARE_S)
+            reached = {*before, *self._reached()}
+            was_cut_off, self.is_cut_off = self.is_cut_off, any(reached < set(groups) for groups in others)
+            if self.is_cut_off and not was_cut_off:
+                log.warning("other routers reach groups that this router cannot reach")
+
+    async def close(self) -> None:
+        self._task.cancel()
+        await asyncio.gather(self._task, return_exceptions=True)
