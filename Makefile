@@ -173,8 +173,8 @@ recipes: .venv/load-installed $(BUILD)  ## Check and benchmark the recipes on re
 
 SEEDS ?= 10000
 # Lower seeds lack the newer kinds of client and fault.
-FIRST ?= 54000
-sim: .venv/installed  ## Run the deterministic simulator, resuming after the last seed (default: SEEDS=10000 FIRST=54000)
+FIRST ?= 1000000
+sim: .venv/installed  ## Run the deterministic simulator, resuming after the last seed (default: SEEDS=10000 FIRST=1000000)
 	$(BIN)/python -m tests.simulation many --seeds $(SEEDS) --first $(FIRST)
 
 fuzz: .venv/fuzz-installed  ## Fuzz all decoders (default: SECONDS=60)

@@ -37,6 +37,7 @@ from holdfast.protocol.limits import WAIT_MS_MAX
 from holdfast.protocol.messages import Msg
 from tests.simulation.agent_links import SimulatedLink, SimulatedSocket
 from tests.simulation.processes import ROUTER_PORT, known_by_name
+from tests.simulation.tenures import must_keep
 from tests.simulation.watch import LATE_S, Terms
 from tests.simulation.workload import POOL_CAPACITY, Worker, judged_get
 
@@ -177,6 +178,7 @@ class Machine:
         self.is_up.clear()
         self.is_listening = False
         self.watch.world.count("state: agent killed")
+        self.application.machine.disturb(down_s)
         self._excuse_errands()
         self._excuse_requests()
         self._drop_link()
@@ -185,6 +187,7 @@ class Machine:
             socket.reset()
         await asyncio.sleep(down_s)
         await self.start()
+        self.application.machine.disturb()
 
     async def stop(self, seconds: float) -> None:
         """Pause the agent's messages and timers while its programs keep running."""
@@ -193,6 +196,7 @@ class Machine:
             return
         self.is_up.clear()
         self.watch.world.count("state: agent stopped")
+        self.application.machine.disturb(seconds)
         transport = connection.transport
         transport.pause_reading()
         link.advance = lambda: None
@@ -318,7 +322,8 @@ class Program:
         self._watch.world.count(f"state: an agent {how}")
 
     async def _stay(self, step: Step, lock: holdfast.Lock) -> None:
-        await asyncio.sleep(0 if self._application.hurry else step.hold)
+        with must_keep(self._application, self._asks[-1:], step.ttl):
+            await asyncio.sleep(0 if self._application.hurry else step.hold)
         if step.flag:
             self._watch.call()
             lock.remaining()  # This may send a LOOK.

@@ -15,6 +15,7 @@ from tests.simulation.watch import Terms
 if TYPE_CHECKING:
     from tests.simulation.loop import Process
     from tests.simulation.plan import Step
+    from tests.simulation.processes import RouterMachine
     from tests.simulation.watch import Ask
     from tests.simulation.workload import Applier
 
@@ -143,7 +144,15 @@ class Caller:
         return self._watch.levels[self._watch.group_of(name)]
 
     async def _ask(
-        self, what: str, fields: Fields, *, again: bool, wait_s: float = 0.0, method: str = "POST", once: str = ""
+        self,
+        what: str,
+        fields: Fields,
+        *,
+        again: bool,
+        wait_s: float = 0.0,
+        method: str = "POST",
+        once: str = "",
+        through: RouterMachine | None = None,
     ) -> tuple[Fields, Clocks]:
         """Send a request, and return the response and the time at which the copy that received it was sent.
 
@@ -157,7 +166,7 @@ class Caller:
         calls = []
         try:
             for left in reversed(range(COPIES_MAX if again else 1)):
-                router = self._chance.choice(self._routers)
+                router = through or self._chance.choice(self._routers)
                 call = Call()
                 calls.append(call)
                 task = asyncio.ensure_future(_answer_if_any(call, router.host, self._front.port, request))

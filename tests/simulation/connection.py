@@ -10,11 +10,12 @@ from typing import TYPE_CHECKING, Any
 from tests.simulation.loop import Process
 
 if TYPE_CHECKING:
+    from tests.simulation.geography import Geography
     from tests.simulation.network import Network
     from tests.simulation.world import World
 
 DELAY_S = (20e-6, 300e-6)
-"""The usual range of one-way delays."""
+"""The usual range of one-way delays, in addition to the distance."""
 SPIKE_CHANCE = 0.002
 SPIKE_S = 0.05
 UNACKNOWLEDGED_S = 30.0
@@ -34,10 +35,22 @@ class Path:
         self.slow_s = 0.0
         self.loss = 0.0
         self.repeats = 0.0
+        self._ends = source, target
+        self._busy_until = 0.0
+        self.place(world.network.geography)
+
+    def place(self, geography: Geography) -> None:
+        self.distance_s = geography.round_trip_s(*self._ends) / 2
+        self._byte_s = geography.byte_s(*self._ends)
+
+    def transmit(self, size: int, now: float) -> float:
+        """Queue ``size`` bytes behind the data of all connections on this path, and return when they arrive."""
+        self._busy_until = max(self._busy_until, now) + size * self._byte_s
+        return self._busy_until + self.delay_s()
 
     def delay_s(self) -> float:
         chance = self.chance
-        delay_s = chance.uniform(*DELAY_S)
+        delay_s = self.distance_s + chance.uniform(*DELAY_S)
         if chance.random() < SPIKE_CHANCE:
             delay_s += chance.random() * SPIKE_S
         if self.slow_s:
@@ -176,7 +189,7 @@ class Half(asyncio.Transport):
 
     def _fly(self, item: Item) -> None:
         world = self._world
-        self.last_arrival = max(self.last_arrival, world.now + self.path.delay_s())
+        self.last_arrival = max(self.last_arrival, self.path.transmit(len(item.data), world.now))
         self._flying.append(item)
         world.at(self.last_arrival, self._arrive, item)
         if self._doomed_s is not None and item.kind == DATA:

@@ -74,6 +74,9 @@ class Entries:
     def check(self, machine: LockMachine, index: int, operations: list[Operation], events: list[Event]) -> None:
         self._check_repeated(machine, index, operations)
         ours = [each for each in operations if each.tenant == TENANT]
+        for each in ours:
+            if each.options.steal or each.kind == Kind.FORCE:
+                self._watch.taken_at[each.name] = self._world.now
         self._check_steals(machine, ours, events)
         self._note_robberies(machine, ours, events)
         if machine.level >= HARDENED:

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
+from itertools import permutations, product
 from typing import TYPE_CHECKING
 
 from holdfast.core.clocks import JUMP_MS
@@ -12,8 +13,10 @@ from holdfast_shard.node.process import NodeRemoved
 from holdfast_shard.raft import MultiRaftHost, Replica
 from holdfast_shard.replacement import Replacement
 from tests.simulation.disk import SimDisk
+from tests.simulation.geography import ZONES, zone_of
 from tests.simulation.plan import Fault
 from tests.simulation.processes import DAMAGE, DRIFT, SECTOR_BYTES, Machine, NodeMachine, RouterMachine
+from tests.simulation.rolling import STALE_S_MAX, roll
 from tests.simulation.tunnels import TunnelMachine
 from tests.simulation.workload import Applier
 from tests.simulation.world import Violation
@@ -139,10 +142,10 @@ class Nemesis:
 
     # Processes.
 
-    def _kill(self, nodes: list[NodeMachine], fault: Fault, *, power: bool) -> None:
-        for node in nodes:
-            node.kill(power=power)
-            self._after(RESTART_S + fault.seconds, self._start, node)
+    def _kill(self, servers: Sequence[NodeMachine | RouterMachine], fault: Fault, *, power: bool) -> None:
+        for server in servers:
+            server.kill(power=power)
+            self._after(RESTART_S + fault.seconds, self._start, server)
 
     def kill_node(self, fault: Fault) -> None:
         self._kill([self._node(fault)], fault, power=False)
@@ -168,6 +171,17 @@ class Nemesis:
         """Cut the power of a node and of all others in its zone."""
         one = self._node(fault)
         self._kill([node for node in self._nodes if node is one or node.zone == one.zone != ""], fault, power=True)
+
+    def lose_zone(self, fault: Fault) -> None:
+        """Cut the power of the nodes and routers in one zone of the network."""
+        zone = fault.first % len(ZONES)
+        self._kill([each for each in (*self._nodes, *self._routers) if zone_of(each.host) == zone], fault, power=True)
+
+    def roll_nodes(self, fault: Fault) -> None:
+        roll(self._world, self._nodes, fault.at + fault.seconds, fault.amount * STALE_S_MAX)
+
+    def roll_routers(self, fault: Fault) -> None:
+        roll(self._world, self._routers, fault.at + fault.seconds, 0.0)
 
     def kill_all(self, fault: Fault) -> None:
         self._kill(self._nodes, fault, power=False)
@@ -341,6 +355,26 @@ class Nemesis:
 
     def _others(self, host: str) -> list[str]:
         return [machine.host for machine in (*self._nodes, *self._routers) if machine.host != host]
+
+    def cut_links(self, fault: Fault) -> None:
+        self._cut(list(fault.links), fault)
+
+    def cut_zone(self, fault: Fault) -> None:
+        """Disconnect one zone from both others."""
+        self._cut_zones(fault, lambda zones: fault.first % len(ZONES) in zones)
+
+    def cut_between_zones(self, fault: Fault) -> None:
+        """Disconnect two zones from each other while both still reach the zone ``first``."""
+        self._cut_zones(fault, lambda zones: fault.first % len(ZONES) not in zones)
+
+    def _cut_zones(self, fault: Fault, is_cut: Callable[[set[int]], bool]) -> None:
+        """Cut the links between some pairs of zones. With a low ``amount``, clients still reach all routers."""
+        servers = [each.host for each in (*self._nodes, *self._routers)]
+        pairs = list(permutations(servers, 2))
+        if fault.amount >= 0.5:
+            for application, router in product(self._applications, self._routers):
+                pairs += permutations((application.machine.host, router.host))
+        self._cut([pair for pair in pairs if len(zones := set(map(zone_of, pair))) > 1 and is_cut(zones)], fault)
 
     def isolate_node(self, fault: Fault) -> None:
         self._isolate(self._node(fault).host, fault)

@@ -22,6 +22,7 @@ from tests.simulation.watch import Terms
 if TYPE_CHECKING:
     from tests.simulation.loop import Process
     from tests.simulation.plan import Step
+    from tests.simulation.processes import RouterMachine
 
 RENEWED_S = 0.5
 """The extra time for which some holders keep the lock, so that short leases are renewed."""
@@ -113,11 +114,13 @@ class HoldCaller(Caller):
             hold.lost = True
             hold.stream.hang_up()
 
-    async def _open(self, hold: _Hold, path: str, fields: Fields, once: str = "") -> _Event:
+    async def _open(
+        self, hold: _Hold, path: str, fields: Fields, once: str = "", through: RouterMachine | None = None
+    ) -> _Event:
         self._watch.call()
         stream = hold.stream = _Events(self._process, self._http)
         try:
-            router = self._chance.choice(self._routers)
+            router = through or self._chance.choice(self._routers)
             await stream.open(router.host, self._http.port, self._http.request(path, fields, once))
             return await stream.next()
         except BaseException:

@@ -15,6 +15,7 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
 from tests.simulation.connection import Half, Path
+from tests.simulation.geography import NEAR, Geography
 from tests.simulation.loop import Process
 
 if TYPE_CHECKING:
@@ -50,6 +51,15 @@ class Network:
         self._halves: dict[Half, None] = {}
         self._unheard: dict[Half, None] = {}
         self._port = 40_000
+        self.geography = NEAR
+        self._stale_until: dict[tuple[str, str], float] = {}
+        """The time until which one machine resolves the name of another to an address that no longer responds."""
+
+    def place(self, geography: Geography) -> None:
+        """Set the distance and the bandwidth of all paths."""
+        self.geography = geography
+        for path in self._paths.values():
+            path.place(geography)
 
     def path(self, source: str, target: str) -> Path:
         path = self._paths.get((source, target))
@@ -79,7 +89,8 @@ class Network:
     ) -> tuple[Half, asyncio.Protocol]:
         done: asyncio.Future[tuple[Half, asyncio.Protocol]] = process.loop.create_future()
         self._port += 1
-        self._syn(process, factory, (process.host, self._port), (host, port), done)
+        if self.world.now >= self._stale_until.get((process.host, host), 0.0):
+            self._syn(process, factory, (process.host, self._port), (host, port), done)
         return await done
 
     def _syn(self, process: Process, factory: Any, mine: tuple[str, int], theirs: tuple[str, int], done: Any) -> None:
@@ -101,6 +112,8 @@ class Network:
             self.world.at(back, process.call, _refuse, done)
             return
         server, accept = listener
+        if self.geography.has_tls:
+            back += self.geography.round_trip_s(mine[0], theirs[0])
         noisy = mine[0].startswith("node") and theirs[0].startswith("node")
         near = Half(self, process, mine, theirs, noisy=noisy)
         far = Half(self, server, theirs, mine, noisy=noisy)
@@ -122,12 +135,18 @@ class Network:
             half.reset(chance.random() * (RESET_SPREAD_S if chance.random() < 0.3 else 0.01))
 
     @property
-    def cuts(self) -> bool:
-        return any(path.cut for path in self._paths.values())
+    def cuts(self) -> frozenset[tuple[str, str]]:
+        return frozenset(ends for ends, path in self._paths.items() if path.cut)
+
+    def is_worse_than(self, round_trip_s: float) -> bool:
+        """Return whether any path loses writes or can have a longer round trip, apart from its usual jitter."""
+        return any(path.loss or 2 * (path.distance_s + path.slow_s) > round_trip_s for path in self._paths.values())
 
     @property
     def troubled(self) -> bool:
-        """Whether any path is cut, slow or lossy. Individual connections may break even if this is false."""
+        """Whether any path is cut, slow or lossy, or an address is stale. Individual connections may break anyway."""
+        if any(self.world.now < until for until in self._stale_until.values()):
+            return True
         return any(path.cut or path.slow_s or path.loss for path in self._paths.values())
 
     def cut(self, source: str, target: str) -> None:
@@ -141,8 +160,15 @@ class Network:
                 if half.path is path:
                     half.mended()
 
+    def change_address(self, host: str, stale_s: float) -> None:
+        """Give a host a new address. It can dial at once, but the others dial its old one for up to ``stale_s``."""
+        for (source, target), path in self._paths.items():
+            if target == host:
+                self._stale_until[source, host] = self.world.now + stale_s * path.chance.uniform(0.7, 1.0)
+
     def calm(self) -> None:
-        """Restore all paths, so that data arrives promptly and exactly once."""
+        """Restore all paths and remove their distance, so that data arrives promptly and exactly once."""
+        self.place(NEAR)
         for (source, target), path in self._paths.items():
             self.mend(source, target)
             path.slow_s = path.loss = path.repeats = 0.0

@@ -7,6 +7,7 @@ from dataclasses import dataclass, replace
 
 from holdfast.protocol.levels import COORDINATING, NEWEST
 from holdfast.protocol.limits import FREED_PER_ENTRY_MAX, STEPS_PER_ENTRY_MAX
+from tests.simulation.geography import NEAR, Geography
 
 CLIENTS = (4, 6)
 WORKERS = 2
@@ -73,6 +74,10 @@ class Client:
     """Whether its SDK reaches the routers through an agent."""
     redis: bool = False
     """Whether it locks with Redis commands."""
+    is_punctual: bool = False
+    """Whether it renews over HTTP, gRPC or the Redis protocol as guarantee 8 requires (``punctual.py``)."""
+    routers: tuple[int, ...] = ()
+    """The numbers of the routers that it knows. If this is empty, it knows all."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -85,6 +90,8 @@ class Fault:
     second: int = 0
     seconds: float = 0.0
     amount: float = 0.0
+    links: tuple[tuple[str, str], ...] = ()
+    """The source and target host of each path that ``cut_links`` cuts."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -169,11 +176,15 @@ class Plan:
     """Whether group 1 has nearly all unused slots, so that few moves are needed (``tables.py``)."""
     old_claims: bool = False
     """Whether claims are sent as release 0.4.0 sends them, so that slots move only with ``--end-old-claims``."""
+    geography: Geography = NEAR
+    """The distances during the fault phase."""
+    lasts_s: float = 0.0
+    """The minimum duration of the fault phase."""
 
     @property
     def faults_end(self) -> float:
         ends = [fault.at + fault.seconds for fault in self.faults] + [change.at + CHANGE_S for change in self.changes]
-        return max(ends, default=0.0)
+        return max([self.lasts_s, *ends])
 
     def zone_of(self, host: int) -> str:
         return self.zones[(host - 1) % len(self.zones)]

@@ -73,10 +73,24 @@ class Machine:
         self._wall_offset_s = 0.0
         self.process: Process | None = None
         self.starts = 0
+        self._terminated: Process | None = None
+        self.is_rolling = False
+        """Whether a rolling restart is replacing the process."""
+        self.disturbed_until = 0.0
+        """The last time at which the wall clock jumped or the machine's agent was out of service."""
 
     @property
     def running(self) -> bool:
         return self.process is not None and self.process.alive
+
+    @property
+    def is_stopping(self) -> bool:
+        return self._terminated is not None and self._terminated.alive
+
+    @property
+    def is_serving(self) -> bool:
+        """Whether the process is neither dead, paused nor stopping."""
+        return self.running and not self.is_stopping and self.process.paused_until <= self.world.now
 
     def boot(self) -> Process:
         assert not self.running
@@ -90,8 +104,12 @@ class Machine:
     def set_wall(self, offset_s: float) -> None:
         """Set the error of the machine's wall clock."""
         self._wall_offset_s = offset_s
+        self.disturb()
         if self.process is not None:
             self.process.wall_offset_s = offset_s
+
+    def disturb(self, seconds: float = 0.0) -> None:
+        self.disturbed_until = max(self.disturbed_until, self.world.now + seconds)
 
     def slew(self, rate: float) -> None:
         self.rate = rate
@@ -108,6 +126,7 @@ class Machine:
         """Send SIGTERM, which lets the process shut down gracefully."""
         process = self.process
         if process is not None and process.alive and signal.SIGTERM in process.loop.signals:
+            self._terminated = process
             process.call(process.loop.signals[signal.SIGTERM])
 
 
@@ -152,6 +171,9 @@ class NodeMachine(Machine):
     def replicas(self) -> dict[int, Replica]:
         """The replicas of the running process, by group."""
         return self.node.engine.host.replicas if self.running and self.node is not None else {}
+
+    async def is_ready(self) -> bool:
+        return self.node is not None and not await self.node.why_unready()
 
     def start(self) -> None:
         self.failure = None
@@ -200,16 +222,10 @@ class RouterMachine(Machine):
         super().__init__(world, f"router{number}")
         self._formation = formation
         self._join = join
-        self._terminated: Process | None = None
+        self.router: Router | None = None
 
-    @property
-    def is_stopping(self) -> bool:
-        return self._terminated is not None and self._terminated.alive
-
-    def terminate(self) -> None:
-        if self.process is not None and signal.SIGTERM in self.process.loop.signals:
-            self._terminated = self.process
-        super().terminate()
+    async def is_ready(self) -> bool:
+        return self.router is not None and self.router.ready
 
     def start(self) -> None:
         process = self.boot()
@@ -217,6 +233,7 @@ class RouterMachine(Machine):
 
     async def _main(self, process: Process) -> None:
         router = Router(self._formation, draw=self.world.stream(f"draws of {process.name}").randbytes, join=self._join)
+        self.router = router
         await router.listen(self.host, ROUTER_PORT, None)
         await router.listen_http(self.host, HTTP_PORT, None)
         await router.listen_resp(self.host, RESP_PORT, None)

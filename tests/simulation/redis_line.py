@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 from tests.simulation.lines import RESP_PORT, NoAnswer, Refused, Stream
 
 if TYPE_CHECKING:
-    from tests.simulation.processes import ClientMachine
+    from tests.simulation.processes import ClientMachine, RouterMachine
 
 ANSWER_S = 5.0
 """The time after which redis-py gives up on a reply."""
@@ -34,14 +34,15 @@ class RedisLine:
         self._chance = chance
         self._stream: Stream | None = None
 
-    async def connect(self) -> None:
+    async def connect(self, router: RouterMachine | None = None) -> None:
         """Make sure that there is a connection. Raises :class:`NoAnswer` or :class:`ErrorReply`."""
         if self._stream is not None:
             return
         self._stream = Stream()
+        router = router or self._chance.choice(self._machine.routers)
         try:
             async with asyncio.timeout(ANSWER_S):
-                await self._stream.open(self._chance.choice(self._machine.routers).host, RESP_PORT, b"")
+                await self._stream.open(router.host, RESP_PORT, b"")
                 await self.call("AUTH", self._machine.key)
         except (TimeoutError, NoAnswer, ErrorReply) as error:
             self.hang_up()

@@ -32,6 +32,7 @@ from holdfast_shard.machine import META_GROUP
 from tests.simulation.agents import with_agent
 from tests.simulation.ambushes import Ambushes
 from tests.simulation.changes import Changes, join_addresses
+from tests.simulation.conditions import Conditions
 from tests.simulation.faults import Nemesis
 from tests.simulation.idle import Idle
 from tests.simulation.key_callers import with_redis
@@ -50,6 +51,7 @@ from tests.simulation.processes import (
     RouterMachine,
     known_by_name,
 )
+from tests.simulation.punctual import punctual_with_redis, punctual_without_sdk
 from tests.simulation.recipes.workload import Recipes
 from tests.simulation.restores import Disaster, drawn_circumstances
 from tests.simulation.seeds import REMOVALS
@@ -177,6 +179,7 @@ class Run:
         self.plan = plan
         world = self.world = World(plan.seed)
         world.trace = [] if trace else None
+        world.network.place(plan.geography)
         formation = formation_of(
             plan.nodes, plan.groups, plan.total, plan.level, plan.outage and plan.outage.group, plan.replicas,
             plan.meta_replicas,
@@ -198,10 +201,13 @@ class Run:
             for node in self.nodes:
                 node.join_with(join, None)
         self.routers = [RouterMachine(world, number, file, join) for number in range(1, plan.routers + 1)]
+        self.watch.conditions = Conditions(self.watch, self.logs.membership, self.nodes, self.routers)
         self.recipes = Recipes(self.watch, plan)
         self.applications = [
             Applier(
-                (TunnelMachine if client.tunnel else ClientMachine)(world, f"client{number}", self.routers, KEY),
+                (TunnelMachine if client.tunnel else ClientMachine)(
+                    world, f"client{number}", [self.routers[each - 1] for each in client.routers] or self.routers, KEY
+                ),
                 client.workers,
                 self.watch,
                 self._way_of(client),
@@ -217,6 +223,8 @@ class Run:
         self.neighbour = Neighbour(ClientMachine(world, "neighbour", self.routers, NEIGHBOUR_KEY))
 
     def _way_of(self, client: Client) -> Begin:
+        if client.is_punctual:
+            return punctual_with_redis if client.redis else punctual_without_sdk
         if client.redis:
             return with_redis
         return with_agent if client.agent else self.recipes.with_sdk if client.sdk else without_sdk

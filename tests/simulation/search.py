@@ -19,6 +19,8 @@ from tests.simulation.key_plans import has_keys
 from tests.simulation.plan import FAULT_KINDS, RECIPE_STEPS
 from tests.simulation.run import Verdict, run
 from tests.simulation.seeds import CHANGE_FAULTS, MOMENTS, has_changes, make_plan
+from tests.simulation.tenures import SURVIVED
+from tests.simulation.zone_plans import ZONE_FAULTS, is_spaced
 
 FAULTS_MIN = 5
 """The minimum number of faults for a run to count."""
@@ -184,6 +186,9 @@ KEY_STATES = (
 )
 """The states that the runs with Redis clients must reach."""
 
+SPACED_STATES = ("covered hold kept", "fault survived by a hold", "rolling restart finished")
+"""The states that the runs within the assumptions of guarantee 8 must reach."""
+
 
 @dataclass(frozen=True, slots=True)
 class Found:
@@ -225,12 +230,14 @@ class Tally(msgspec.Struct):
     with_changes: int = 0
     """The number of runs in which the cluster changed."""
     with_keys: int = 0
+    spaced: int = 0
 
     def add(self, verdict: Verdict) -> None:
         self.following = verdict.seed + 1
         self.seeds += 1
         self.with_changes += has_changes(verdict.seed)
-        self.with_keys += has_keys(verdict.seed)
+        self.with_keys += has_keys(verdict.seed) and not is_spaced(verdict.seed)
+        self.spaced += is_spaced(verdict.seed)
         self.simulated_s += verdict.seconds
         for what, times in verdict.counts.items():
             self.counts[what] = self.counts.get(what, 0) + times
@@ -240,9 +247,12 @@ class Tally(msgspec.Struct):
 
     def missed(self) -> list[str]:
         """Return the states and faults that too few of the runs that are meant for them have reached."""
-        ordinary = self._missed(STATES, (*FAULT_KINDS, "flaky", "move_node"), self.seeds - self.with_changes)
+        ordinary = self._missed(
+            STATES, (*FAULT_KINDS, "flaky", "move_node"), self.seeds - self.with_changes - self.spaced
+        )
         changing = self._missed(CHANGE_STATES, CHANGE_FAULTS, self.with_changes)
-        return ordinary + changing + self._missed(KEY_STATES, (), self.with_keys)
+        spaced = self._missed(SPACED_STATES, ZONE_FAULTS, self.spaced)
+        return ordinary + changing + spaced + self._missed(KEY_STATES, (), self.with_keys)
 
     def _missed(self, states: Iterable[str], faults: Iterable[str], runs: int) -> list[str]:
         if runs < 5 / SHARE_MIN:
@@ -330,9 +340,8 @@ def _run(seed: int) -> Verdict:
     verdict = run(plan)
     if seed % COLLECT_EVERY == 0:
         gc.collect()
-    if not verdict.violation and (
-        verdict.counts["operations"] < plan.operations_min or verdict.counts["faults"] < FAULTS_MIN
-    ):
-        text = f"only {verdict.counts['operations']} operations and {verdict.counts['faults']} faults"
+    faults = verdict.counts[SURVIVED if is_spaced(seed) else "faults"]
+    if not verdict.violation and (verdict.counts["operations"] < plan.operations_min or faults < FAULTS_MIN):
+        text = f"only {verdict.counts['operations']} operations and {faults} faults"
         return Verdict(seed, f"a run proves something: {text}", "a run proves something", 0.0, verdict.counts, [])
     return verdict

@@ -10,9 +10,10 @@ from holdfast.protocol.layout import REPLICA_COUNTS
 from holdfast.protocol.levels import NEWEST
 from tests.simulation.key_plans import has_keys, with_keys
 from tests.simulation.plan import Ambush, Change, Plan, Size, draw_fault, draw_plan
+from tests.simulation.zone_plans import draw_spaced_plan, is_spaced, with_distance
 
 CHANGES_FROM = 36_000
-"""The first seed in which the cluster changes. From there on, it changes in every even seed."""
+"""The first seed in which the cluster changes. From there on, it changes in every even seed with dense faults."""
 SMALL = Size(load=0.2, faults=(5, 7), faults_s=(3.0, 5.0), longest_s=2.0)
 """The size of such a run. A change takes less than a second, so many short runs find more than a few long ones."""
 CHANGES_S = (0.8, 5.0)
@@ -64,7 +65,7 @@ CHANGE_FAULTS = ("slow_sync", "lose_members", "power_zone")
 
 
 def has_changes(seed: int) -> bool:
-    return seed >= CHANGES_FROM and seed % 2 == 0
+    return seed >= CHANGES_FROM and seed % 2 == 0 and not is_spaced(seed)
 
 
 def seeds_from(first: int, count: int, *, only_changes: bool) -> list[int]:
@@ -74,8 +75,10 @@ def seeds_from(first: int, count: int, *, only_changes: bool) -> list[int]:
 
 
 def make_plan(seed: int) -> Plan:
+    if is_spaced(seed):
+        return draw_spaced_plan(seed)
     plan = _draw_changing_plan(seed) if has_changes(seed) else draw_plan(seed)
-    return with_keys(plan) if has_keys(seed) else plan
+    return with_distance(with_keys(plan) if has_keys(seed) else plan)
 
 
 def _draw_changing_plan(seed: int) -> Plan:

@@ -16,6 +16,7 @@ from tests.simulation.lines import Fields, Grpc, NoAnswer, Refused, Stream, take
 
 if TYPE_CHECKING:
     from tests.simulation.plan import Step
+    from tests.simulation.processes import RouterMachine
 
 KEEPALIVES_S = (0.001, 0.05, 0.3)
 """The pauses between keepalives. They are very short, so that keepalives race with other operations on the session."""
@@ -118,9 +119,11 @@ class SessionCaller(Caller):
                     session.drop(session.grants)
                     return
 
-    async def _keep_alive(self, session: _Session) -> None:
+    async def _keep_alive(self, session: _Session, through: RouterMachine | None = None) -> None:
         before = set(session.grants)
-        told, sent = await self._ask(f"sessions/{session.text}/keepalive", {"seen": session.seen}, again=False)
+        told, sent = await self._ask(
+            f"sessions/{session.text}/keepalive", {"seen": session.seen}, again=False, through=through
+        )
         session.seen = told["seen"]
         gone = _keys(told["lost"])
         if told["more_lost"] and "locks" in told:

@@ -36,6 +36,7 @@ class TunnelMachine(ClientMachine):
         """Close all tunnels, and keep closing new ones for ``seconds``."""
         if self.process is not None and self.running:
             self._down_until = self.world.now + seconds
+            self.disturb(seconds)
             self.world.count("state: tunnel ended by its agent")
             for end in self._ends:
                 self.process.call(end.transport.abort)

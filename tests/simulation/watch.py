@@ -21,7 +21,9 @@ if TYPE_CHECKING:
     import holdfast
     from holdfast_shard.formation import Formation
     from holdfast_shard.machine import LockMachine
+    from tests.simulation.conditions import Conditions
     from tests.simulation.lines import Call
+    from tests.simulation.plan import Step
 
 TENANT = 1
 NEIGHBOUR = 2
@@ -85,6 +87,10 @@ class Ask:
         self.has_died = False
         """Whether its program has ended, although the simulated process that ran it lives on."""
         self.report: LossReport | None = None
+        self.on_loss: Callable[[], None] | None = None
+        """A hook that is called when the holder no longer relies on the lock."""
+        self.is_dismissed = False
+        """Whether another client has begun to release the lock."""
         self._since = watch.world.now
         self._floor = floor
         """The highest token of this name that any client had received before the call."""
@@ -182,6 +188,9 @@ class Watch:
         self.holds: dict[str, list[range]] = {}
         """The tokens of each hold of a name, after the last entry that touched the name."""
         self.keys = KeyLog(self)
+        self.taken_at: dict[str, float] = {}
+        """The last time at which a log entry had a steal or a break of each name."""
+        self.conditions: Conditions
 
     def violate(self, rule: str, text: str) -> None:
         self.world.violate(Violation(rule, text))
@@ -206,7 +215,10 @@ class Watch:
             for ask in asks:
                 if ask.believed:
                     self._one_holder(ask)
-                elif ask.report is not None:
+                    continue
+                if ask.on_loss is not None:
+                    ask.on_loss()
+                if ask.report is not None:
                     ask.report.notice_end()
             if len(asks) > 8:
                 self._sweep(asks)
@@ -232,6 +244,10 @@ class Watch:
         one = self.asked.get((name, who))
         tasks = (self.asked.get((name, f"{who} task {number}")) for number in range(TASKS))
         return [one] if one is not None else [task for task in tasks if task is not None]
+
+    def asks_in(self, step: Step, who: str) -> list[Ask]:
+        """Return the acquires of all names of a step."""
+        return [self.asked[name, who] for name in step.session_names if (name, who) in self.asked]
 
     def has_died(self, who: str) -> bool:
         """Return whether the process of the step ``who`` has died, for example in the middle of a steal."""
@@ -274,8 +290,9 @@ class Watch:
         agreed."""
         self.call()
         ask = self.surely_held(name)
-        if ask is not None and not ask.is_told:
-            ask.given_up = True
+        if ask is not None:
+            ask.is_dismissed = True
+            ask.given_up = not ask.is_told
         return ask
 
     def surely_held(self, name: str) -> Ask | None:

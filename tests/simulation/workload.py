@@ -24,6 +24,7 @@ from holdfast.errors import (
 from holdfast.protocol.limits import SETTLE_MS_MAX
 from tests.simulation.plan import LEFT_BEHIND, Step
 from tests.simulation.processes import DRIFT, ClientMachine
+from tests.simulation.tenures import must_keep
 from tests.simulation.watch import TASKS, Terms
 
 if TYPE_CHECKING:
@@ -200,7 +201,8 @@ class SdkWorker:
         return ask
 
     async def _stay(self, step: Step) -> None:
-        await asyncio.sleep(0 if self._application.hurry else step.hold)
+        with must_keep(self._application, self._watch.asks_in(step, self._what), step.ttl):
+            await asyncio.sleep(0 if self._application.hurry else step.hold)
 
     async def _release(self, lock: holdfast.Lock) -> None:
         options = lock._hold.options

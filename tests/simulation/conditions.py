@@ -1,0 +1,130 @@
+"""Records which servers run and which links work, and decides whether the assumptions of guarantee 8 were met.
+
+The record comes from the simulated machines and network, and from the committed voters. It ignores what the service
+knows about its connections, its leaders and its readiness.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from itertools import combinations
+from math import inf
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from tests.simulation.loop import Process
+    from tests.simulation.membership import Membership
+    from tests.simulation.processes import ClientMachine, Machine, NodeMachine, RouterMachine
+    from tests.simulation.watch import Watch
+
+SAMPLE_S = 0.1
+"""The resolution of the record. A shorter fault may be missed, and then excuses nothing."""
+SPACING_S = 10.0
+"""The time that must pass between two faults or repairs."""
+ROUND_TRIP_S_MAX = 0.2
+
+
+@dataclass(frozen=True, slots=True)
+class State:
+    servers: dict[Machine, Process | None]
+    """The process of each server, or None if it is dead, paused or stopping."""
+    cuts: frozenset[tuple[str, str]]
+    voters: dict[int, tuple[NodeMachine | None, ...]]
+    """The committed voters of each group, with None for a machine that is gone."""
+    is_slow: bool
+    """Whether a link loses messages or exceeds the longest round trip."""
+    moving_slots: frozenset[int]
+
+    @property
+    def has_fault(self) -> bool:
+        return bool(self.cuts) or not all(self.servers.values())
+
+    def _linked(self, one: Machine, other: Machine) -> bool:
+        return self.cuts.isdisjoint(((one.host, other.host), (other.host, one.host)))
+
+    def _connected_majority(self, group: int) -> Iterator[NodeMachine]:
+        """Yield the members of each majority whose members all reach each other."""
+        voters = self.voters.get(group, ())
+        running = [node for node in voters if node is not None and self.servers[node]]
+        for majority in combinations(running, len(voters) // 2 + 1):
+            if all(self._linked(*pair) for pair in combinations(majority, 2)):
+                yield from majority
+
+    def reaches(self, client: ClientMachine, group: int) -> bool:
+        """Return whether one of the client's routers reaches a member of the group's connected majority."""
+        routers = [router for router in client.routers if self.servers.get(router) and self._linked(client, router)]
+        return any(self._linked(router, node) for node in self._connected_majority(group) for router in routers)
+
+
+class Conditions:
+    def __init__(
+        self, watch: Watch, membership: Membership, nodes: Sequence[NodeMachine], routers: Sequence[RouterMachine]
+    ) -> None:
+        self._watch = watch
+        self._world = watch.world
+        self._membership = membership
+        self._nodes = nodes
+        self._routers = routers
+        self._history: list[tuple[float, State]] = []
+        self.events: list[float] = []
+        """The times of all faults and repairs, and of the steps of rolling restarts."""
+        self._early: list[float] = []
+        """The events that followed another one too soon."""
+        self._last_unplanned = -inf
+        self._world.at(SAMPLE_S, self._sample)
+
+    def _sample(self) -> None:
+        now, network = self._world.now, self._world.network
+        self._world.at(now + SAMPLE_S, self._sample)
+        nodes = {node.number: node for node in self._nodes}
+        state = State(
+            {server: server.process if server.is_serving else None for server in (*self._nodes, *self._routers)},
+            network.cuts,
+            {group: tuple(map(nodes.get, self._membership.voters(group))) for group in self._watch.levels},
+            network.is_worse_than(ROUND_TRIP_S_MAX),
+            frozenset(self._watch.in_transit),
+        )
+        if not self._history:
+            self._history.append((now, state))
+        elif state != (before := self._history[-1][1]):
+            self._history.append((now, state))
+            self._note_event(before, state)
+
+    def _note_event(self, before: State, after: State) -> None:
+        """Record a fault or a repair. The start of a newcomer and the exit of a removed node are neither."""
+        changed = [
+            server
+            for server, process in before.servers.items()
+            if after.servers.get(server) is not process
+            and (server in self._routers or not self._membership.layout.is_removed(server.number))
+        ]
+        is_unplanned = before.cuts != after.cuts or not all(server.is_rolling for server in changed)
+        if not changed and not is_unplanned:
+            return
+        # The steps of a rolling restart follow each other as soon as the service reports that it is ready.
+        now, previous = self._world.now, max(self.events, default=-inf) if is_unplanned else self._last_unplanned
+        if now - previous < SPACING_S - SAMPLE_S:
+            self._early.append(now)
+        self.events.append(now)
+        if is_unplanned:
+            self._last_unplanned = now
+
+    def states(self, start: float, end: float) -> Iterator[State]:
+        """Yield the states of a period, the last one first."""
+        for since, state in reversed(self._history):
+            if since <= end:
+                yield state
+            if since <= start:
+                return
+
+    def why_unmet(self, client: ClientMachine, groups: set[int], start: float, end: float) -> str:
+        """Return an assumption that was not met for this client during a period, or an empty string."""
+        if any(start - SPACING_S < at <= end for at in self._early):
+            return "faults too close together"
+        for state in self.states(start, end):
+            if state.is_slow:
+                return "slow link"
+            if not all(state.reaches(client, group) for group in groups if group in state.voters):
+                return "no path to a majority"
+        return ""

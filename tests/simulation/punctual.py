@@ -1,0 +1,175 @@
+"""HTTP, gRPC and Redis holders that renew exactly as guarantee 8 requires, and no more eagerly."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import itertools
+from collections.abc import Awaitable, Callable
+from typing import TYPE_CHECKING
+
+from holdfast.v1 import sessions_pb2 as pb
+from tests.simulation.callers import Grant, Lease, clocks
+from tests.simulation.holds import HoldCaller, _Hold
+from tests.simulation.key_callers import SET_TTL, KeyCaller
+from tests.simulation.lines import Grpc, NoAnswer, Refused, Stream, take_response
+from tests.simulation.sessions import SessionCaller, _Session
+from tests.simulation.tenures import must_keep
+
+if TYPE_CHECKING:
+    from tests.simulation.loop import Process
+    from tests.simulation.plan import Step
+    from tests.simulation.processes import RouterMachine
+    from tests.simulation.workload import Applier, Worker
+
+RESPONSE_S = 2.0
+"""The time without a response after which a holder tries its next router."""
+RETRY_S = 0.1
+
+
+class _Renewer:
+    """Stays with one router until it fails, and then tries the next one, for as long as the lease lasts."""
+
+    def __init__(self, application: Applier, lease: Lease, step: Step) -> None:
+        self._world = application.watch.world
+        self._machine = application.machine
+        self._lease = lease
+        self._step = step
+        self._timeout: asyncio.Timeout
+
+    def _allow(self, seconds: float) -> None:
+        if not self._timeout.expired():
+            self._timeout.reschedule(asyncio.get_running_loop().time() + min(seconds, self._lease.remaining()))
+
+    def expect_event(self) -> None:
+        """Give a stream half of the remaining lease for its next event, as ``docs/reference/http.md`` advises."""
+        self._allow(self._lease.remaining() / 2)
+
+    async def follow(self, use: Callable[[RouterMachine], Awaitable[None]]) -> None:
+        """Call ``use`` with each router in turn."""
+        routers = itertools.cycle(self._machine.routers)
+        while self._lease.remaining():
+            router = next(routers)
+            try:
+                async with asyncio.timeout(None) as self._timeout:
+                    self._allow(RESPONSE_S)
+                    await use(router)
+            except (TimeoutError, NoAnswer, Refused) as error:
+                self._world.note(f"{self._machine.host} cannot renew {self._step.name} at {router.host}: {error!r}")
+                await asyncio.sleep(0 if isinstance(error, TimeoutError) else RETRY_S)
+
+    async def repeat(self, renew: Callable[[RouterMachine], Awaitable[None]]) -> None:
+        """Call ``renew`` whenever a third of the TTL has passed."""
+
+        async def use(router: RouterMachine) -> None:
+            while True:
+                pause_s = max(self._lease.remaining() - self._step.ttl * 2 / 3, 0.0)
+                self._allow(pause_s + RESPONSE_S)
+                await asyncio.sleep(pause_s)
+                await renew(router)
+
+        await self.follow(use)
+
+
+async def _hold_while(application: Applier, who: str, step: Step, renewing: Awaitable[None]) -> None:
+    with must_keep(application, application.watch.asks_in(step, who), step.ttl), contextlib.suppress(TimeoutError):
+        async with asyncio.timeout(0 if application.hurry else step.hold):
+            await renewing
+
+
+class _PunctualCaller(SessionCaller, HoldCaller):
+    async def prolong(self, step: Step) -> None:
+        grant = Grant(step.name, self._process)
+        await self._acquire(grant, step, again=True)
+        fields = {"name": grant.name, "token": grant.token, "ttl_ms": int(step.ttl * 1000)}
+
+        async def renew(router: RouterMachine) -> None:
+            response, sent = await self._ask("renew", fields, again=False, through=router)
+            grant.lease.extend(sent, response)
+
+        renewer = _Renewer(self._application, grant.lease, step)
+        await _hold_while(self._application, self._what, step, renewer.repeat(renew))
+        await self._release(grant)
+
+    async def session(self, step: Step) -> None:
+        async def keep(session: _Session) -> None:
+            renewer = _Renewer(self._application, session.lease, step)
+            await renewer.repeat(lambda router: self._keep_alive(session, router))
+
+        await self._hold_in_session(step, keep)
+
+    async def attach(self, step: Step) -> None:
+        async def keep(session: _Session) -> None:
+            renewer = _Renewer(self._application, session.lease, step)
+            await renewer.follow(lambda router: self._stay_attached(session, router, renewer))
+
+        await self._hold_in_session(step, keep)
+
+    async def _stay_attached(self, session: _Session, router: RouterMachine, renewer: _Renewer) -> None:
+        front, stream, sent = Grpc(self._application.machine.key), Stream(), {}
+
+        def message() -> bytes:
+            sent[len(sent) + 1] = clocks(self._process), set(session.grants)
+            return front.frame("Attach", pb.AttachRequest(session=session.text, number=len(sent)))
+
+        try:
+            await stream.open(router.host, front.port, message())
+            for count in itertools.count(1):
+                while (response := take_response(stream.came)) is None:
+                    await stream.read()
+                self._heed(session, pb.AttachResponse.FromString(response), sent)
+                renewer.expect_event()
+                if count % 6 == 0:  # The margin for drift grows with the age of the last message.
+                    stream.write(message())
+        finally:
+            stream.hang_up()
+
+    async def _stay(self, step: Step) -> None:
+        await _hold_while(self._application, self._what, step, super()._stay(step))
+
+    async def _follow_and_resume(self, hold: _Hold, step: Step) -> None:
+        fields = {"lock_id": hold.id, "secret": hold.secret, "ttl_ms": int(step.ttl * 1000)}
+        renewer = _Renewer(self._application, hold.lease, step)
+
+        async def resume(router: RouterMachine) -> None:
+            hold.stream.hang_up()
+            event = await self._open(hold, "hold/resume", fields, through=router)
+            while event.name == "kept":
+                hold.extend(event.fields)
+                renewer.expect_event()
+                event = await hold.stream.next()
+            raise Refused(event.fields["reason"], definite=False)
+
+        await _hold_while(self._application, self._what, step, renewer.follow(resume))
+
+
+class _PunctualKeyCaller(KeyCaller):
+    async def prolong(self, step: Step) -> None:
+        if (key := await self._set(step, step.ttl)) is None:
+            return
+
+        async def extend(router: RouterMachine) -> None:
+            try:
+                await self._line.connect(router)
+                sent = clocks(self._process)
+                if await self._change(key, SET_TTL, int(step.ttl * 1000)):
+                    key.rely(sent, step.ttl)
+                else:
+                    key.lease.end()
+            except BaseException:
+                self._line.hang_up()
+                raise
+
+        self._line.hang_up()
+        await _hold_while(
+            self._application, key.value, step, _Renewer(self._application, key.lease, step).repeat(extend)
+        )
+        await self._release(key)
+
+
+async def punctual_without_sdk(application: Applier, process: Process) -> Callable[[str], Worker]:
+    return lambda who: _PunctualCaller(application, process, who)
+
+
+async def punctual_with_redis(application: Applier, process: Process) -> Callable[[str], Worker]:
+    return lambda who: _PunctualKeyCaller(application, process, who)

@@ -1,0 +1,90 @@
+"""Checks guarantee 8: a holder that renews on time keeps its lock, unless the simulated world gives it an excuse."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from math import inf
+from typing import TYPE_CHECKING
+
+from holdfast.protocol.names import slot_of
+from tests.simulation.conditions import SPACING_S
+from tests.simulation.watch import TENANT
+
+if TYPE_CHECKING:
+    from tests.simulation.watch import Ask
+    from tests.simulation.workload import Applier
+
+RULE = "a healthy holder keeps its lock"
+TTL_S_MIN = 10.0
+COVERED = "state: covered hold kept"
+SURVIVED = "state: fault survived by a hold"
+EXCUSED = "outcome: loss excused"
+
+
+@contextmanager
+def must_keep(application: Applier, asks: Sequence[Ask], ttl_s: float) -> Iterator[None]:
+    """Check that locks with a common lease stay held during the block, in which their holder renews on time."""
+    groups = {application.watch.group_of(ask.lock.name) for ask in asks}
+    tenures = [_Tenure(application, ask, groups, ttl_s) for ask in asks if ttl_s >= TTL_S_MIN and ask.believed]
+    try:
+        yield
+        for tenure in tenures:
+            tenure.finish()
+    finally:
+        for ask in asks:
+            ask.on_loss = None
+
+
+class _Tenure:
+    """The period for which a holder wants to keep one lock."""
+
+    def __init__(self, application: Applier, ask: Ask, groups: set[int], ttl_s: float) -> None:
+        self._machine = application.machine
+        self._watch = application.watch
+        self._world = application.watch.world
+        self._conditions = application.watch.conditions
+        self._ask = ask
+        self._groups = groups
+        self._ttl_s = ttl_s
+        self._since = self._world.now
+        ask.on_loss = self._check_loss
+
+    def finish(self) -> None:
+        if self._ask.on_loss is None:
+            return
+        if not self._ask.believed:
+            self._check_loss()
+            return
+        now = self._world.now
+        if not self._excuse(self._since, now):
+            self._world.count(COVERED)
+        for at in self._conditions.events:
+            if self._since < at < now - self._ttl_s and not self._excuse(at, at):
+                self._world.count(SURVIVED)
+
+    def _check_loss(self) -> None:
+        ask, now = self._ask, self._world.now
+        ask.on_loss = None
+        text = f"{ask.who} has lost {ask.lock.name} in group {self._watch.group_of(ask.lock.name)} at {now:.1f} s"
+        # Only the time since the last successful renewal can explain a loss.
+        if excuse := self._excuse(now - self._ttl_s, now):
+            self._world.note(f"{text}: {excuse}")
+            self._world.count(f"{EXCUSED}, {excuse}")
+        else:
+            last = max(self._conditions.events, default=0.0)
+            self._watch.violate(RULE, f"{text}, {now - last:.1f} s after the last fault or repair")
+
+    def _excuse(self, start: float, end: float) -> str:
+        """Return why the guarantee does not cover this hold during a period, or an empty string if it does."""
+        ask, name = self._ask, self._ask.lock.name
+        # An agent can grant a name before it learns that the name was taken.
+        if ask.is_dismissed or self._watch.taken_at.get(name, -inf) > self._since - SPACING_S:
+            return "deliberate end"
+        if max(ask.process.paused_until, self._machine.disturbed_until) > max(start, 0.0):
+            return "holder or agent failed"
+        if ask.terms.is_key:
+            slot = slot_of(TENANT, name)
+            if any(state.has_fault and slot in state.moving_slots for state in self._conditions.states(start, end)):
+                return "key move interrupted"
+        return self._conditions.why_unmet(self._machine, self._groups | {self._watch.group_of(name)}, start, end)
