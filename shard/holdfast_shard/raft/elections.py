@@ -3,6 +3,10 @@
 This module replaces PySyncObj's election timers but keeps its voting rules. While a leader is alive, a replica rejects
 only pre-votes and never real vote requests. Rejecting real vote requests would permanently lock out a node that has
 already increased its term.
+
+An election takes two round trips, so on a long link several replicas start one before they learn of each other. Two
+rules let one of them finish. A replica that grants a pre-vote yields to the sender, unless it is a better contender
+itself. A replica that has campaigned or voted neither requests nor grants a pre-vote for an election timeout.
 """
 
 from __future__ import annotations
@@ -25,7 +29,7 @@ REPLACES: Final = (
 FIRST_WAIT_S = (0.1, 0.4)
 """The range of the delay before the first pre-vote after startup, as fractions of `election_min_s`."""
 RETRY = (0.3, 0.6)
-"""The range of the delay before a failed pre-vote or election is retried, as fractions of `election_min_s`."""
+"""The range of the delay before a pre-vote request is repeated, as fractions of `election_min_s`."""
 BROKEN_RETRY = (0.08, 0.2)
 """The shorter range that replaces `RETRY` while the connection to the leader is down.
 
@@ -52,6 +56,11 @@ class Elections:
         self._asked_term: int | None = None
         """The term in which the current pre-vote was started, or None if `_consents` is not collecting responses."""
         self._consents: set[int] = set()
+        self._consents_expire_at = now
+        self._yielded_in: dict[int, int] = {}
+        """The last term in which this replica yielded to each peer."""
+        self._voted_at = -1e9
+        """The time of this replica's vote, for itself or for a peer, in an election whose result it does not know."""
         self._voters: set[int] = set()
         """The nodes that voted for this candidate in its current term."""
         self.handover: tuple[int, float] | None = None
@@ -75,6 +84,7 @@ class Elections:
     def heard(self, now: float) -> None:
         """Reset the election timer after a message from the leader of the current term."""
         self._heard_at = now
+        self._voted_at = -1e9
         self._leader_lost = False
         self._asked_term = None
         self.deadline = now + self._timeout()
@@ -94,7 +104,7 @@ class Elections:
         return True
 
     def connected(self, now: float) -> None:
-        if self._replica.leader is None and not self._replica.leading:
+        if self._replica.leader is None and not self._replica.leading and not self._awaits_result(now):
             self.deadline = min(self.deadline, now + self._part(FIRST_WAIT_S))
 
     def leader_lost(self, now: float) -> None:
@@ -109,8 +119,14 @@ class Elections:
         self.handover = None
         self._asked_term = None
         self._voters.clear()
-        if new is not Role.LEADER:
-            self.deadline = max(self.deadline, now + (self._retry() if new is Role.CANDIDATE else self._timeout()))
+        if new is Role.LEADER:
+            self._voted_at = -1e9
+        else:
+            self.deadline = max(self.deadline, now + self._timeout())
+
+    def _awaits_result(self, now: float) -> bool:
+        """Return whether the election in which this replica has voted may still succeed."""
+        return now - self._voted_at < self._config.election_min_s
 
     def hears_leader(self, now: float) -> bool:
         """Return whether this replica is the leader or has recently received a message from a live leader."""
@@ -151,8 +167,11 @@ class Elections:
 
     def _ask(self, now: float) -> None:
         replica = self._replica
-        self._asked_term = replica.term
-        self._consents = {replica.me}
+        # A repeated request continues the same pre-vote, because the responses of distant peers are still in flight.
+        if self._asked_term != replica.term or now >= self._consents_expire_at:
+            self._asked_term = replica.term
+            self._consents = {replica.me}
+            self._consents_expire_at = now + self._config.election_min_s
         log = replica.log
         for peer in replica.peers:
             replica.send(peer, AskPreVote(replica.group, replica.term, log.last_index, log.last_term))
@@ -165,7 +184,7 @@ class Elections:
 
     def _campaign(self, now: float) -> None:
         self._voters.clear()
-        self.deadline = now + self._part(RETRY)
+        self.vote_given(now)
         self._replica.engine.campaign(now)
 
     # Message handlers. The replica has already dropped and responded to messages from lower terms.
@@ -179,12 +198,28 @@ class Elections:
                 # waiting.
                 self.deadline = now
             return
-        if self.hears_leader(now) and self._replica.leader != peer:
+        if self._awaits_result(now) or (self.hears_leader(now) and self._replica.leader != peer):
             return
-        if not self._replica.leading:
-            # Delay this replica's own campaign, so that the sender can win first.
-            self.deadline = max(self.deadline, now + self._part(BROKEN_RETRY))
+        if self._yields_to(peer, message):
+            self._yielded_in[peer] = self._replica.term
+            self._stand_by(now)
         self._replica.send(peer, PreVote(self._replica.group, self._replica.term, message.term))
+
+    def _yields_to(self, peer: int, message: AskPreVote) -> bool:
+        """Return whether `peer` should campaign first. Contenders are ranked by log, and then by node number.
+
+        A peer gets one such chance in each term. Otherwise a peer that cannot reach a majority would block the group.
+        """
+        replica, log = self._replica, self._replica.log
+        if self._yielded_in.get(peer) == replica.term:
+            return False
+        is_better = (message.last_term, message.last_index, peer) > (log.last_term, log.last_index, replica.me)
+        return is_better or self._asked_term is None
+
+    def _stand_by(self, now: float) -> None:
+        """Abandon this replica's pre-vote, and start no other for an election timeout."""
+        self._asked_term = None
+        self.deadline = now + self._timeout()
 
     @property
     def _is_waiting(self) -> bool:
@@ -202,8 +237,8 @@ class Elections:
             self._replica.engine.vote_requested(peer, message.term, message.last_index, message.last_term, now)
 
     def vote_given(self, now: float) -> None:
-        self._asked_term = None
-        self.deadline = max(self.deadline, now + self._part(RETRY))
+        self._voted_at = now
+        self._stand_by(now)
 
     def on_vote(self, peer: int, message: Vote, now: float) -> None:
         """Count a vote. PySyncObj does not detect duplicate votes, so pass it only one per voter and term."""
@@ -224,7 +259,7 @@ class Elections:
         timeout."""
         led = self._replica.leading
         self._replica.engine.take_term(term)
-        self._heard_at = -1e9
+        self._heard_at = self._voted_at = -1e9
         self._asked_term = None
         self.deadline = now if led else now + self._rng.uniform(0, self._config.broken_link_s)
 
