@@ -51,7 +51,7 @@ from .machine import NewerRelease
 from .machine.text_rules import PythonUnknown
 from .node.environment import NodeEnvironment
 from .node.joining import JoinRefused, JoinSettings, join
-from .node.process import Node, listening_line
+from .node.process import CONFIG, Node, listening_line
 from .node.readiness import ReadyPort
 from .raft import LogDamaged
 from .raft.disk import DirectoryInUse, Disk, DiskError, DiskFull
@@ -203,6 +203,7 @@ async def _serve(options: argparse.Namespace, telemetry: contextlib.AsyncExitSta
             surroundings,
             listen,
             options.advertise,
+            CONFIG.with_election_timeout(options.election_timeout),
             tls=tls,
             keep_leaders=options.keep_leaders,
             hints=hints,

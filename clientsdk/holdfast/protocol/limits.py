@@ -152,6 +152,11 @@ LINK_RETRY_S_MAX: Final = 1.0
 """The longest pause between connection attempts. The pause doubles each time and is reset by a WELCOME."""
 LINK_COMPLAINT_S: Final = 60.0
 """The shortest interval between log messages about the same link failure or the same rejected address."""
+ELECTION_TIMEOUT_S: Final = 0.7
+"""The default time without a message from a group's leader after which its followers may elect another."""
+ELECTION_TIMEOUT_S_ABOVE: Final = 0.3
+"""Three heartbeat intervals, which the election timeout must exceed."""
+ELECTION_TIMEOUT_S_MAX: Final = 10.0
 META_SILENCE_S: Final = 10.0
 """The default time without contact with the meta group after which a router rejects new work."""
 

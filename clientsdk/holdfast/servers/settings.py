@@ -25,7 +25,13 @@ from holdfast.protocol.agent import IDLE_LOCKS, MAX_HOLD_MS_DEFAULT, MAX_HOLD_MS
 from holdfast.protocol.characters import PYTHONS
 from holdfast.protocol.durations import typed_seconds
 from holdfast.protocol.join_tokens import parse_join_token
-from holdfast.protocol.limits import META_SILENCE_S, TRACES_PER_SECOND
+from holdfast.protocol.limits import (
+    ELECTION_TIMEOUT_S,
+    ELECTION_TIMEOUT_S_ABOVE,
+    ELECTION_TIMEOUT_S_MAX,
+    META_SILENCE_S,
+    TRACES_PER_SECOND,
+)
 from holdfast.protocol.redact import REDACTED, has_key, quoted, without_secrets
 from holdfast.protocol.typed import cleaned, file_text, typed_flag, typed_integer, typed_path
 from holdfast.protocol.zones import check_zone
@@ -277,6 +283,11 @@ SETTINGS: Final = (
     Setting(
         "keep-leaders", (NODE,), "do not let the controller move leaders to or from this node",
         read=typed_flag, of=bool, default=False,
+    ),
+    Setting(
+        "election-timeout", (NODE,), "time without a message from a leader after which this node starts an election",
+        "SECONDS", read=_seconds(ELECTION_TIMEOUT_S_ABOVE, ELECTION_TIMEOUT_S_MAX), of=float,
+        default=ELECTION_TIMEOUT_S,
     ),
     Setting("metrics", (NODE, AGENT), "address for Prometheus's /metrics", "HOST:PORT", read=listening_address),
     Setting(

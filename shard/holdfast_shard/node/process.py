@@ -74,8 +74,6 @@ This is below the engine's default, because the log is held in memory and is app
 
 CONFIG = ReplicaConfig(kept_tail_bytes=LOG_TAIL_BYTES, snapshot_log_bytes=LOG_TAIL_BYTES)
 
-HANDOVER_S = 1.0
-"""The longest time that a node spends transferring its leaderships during a graceful shutdown."""
 HANDOVER_LOOK_S = 0.005
 
 log = logging.getLogger("holdfast.node")
@@ -113,6 +111,7 @@ class Node:
         self._now = surroundings.monotonic
         self.tls = tls
         self._hints = hints
+        self._config = config
         disk = self._disk = surroundings.disk
         self.formation, self.record = load_directory(disk)
         self.listening = listen or self.record.address
@@ -322,7 +321,7 @@ class Node:
         """Transfer leadership before a graceful shutdown, so that the other nodes need not detect a failure first."""
         self.executor.keeps_leaders = True
         self.engine.tick()
-        deadline = self._loop.time() + HANDOVER_S
+        deadline = self._loop.time() + self._config.election_max_s
         while self._failure is None and self.engine.host.hand_over_all(self._now()):
             if self._loop.time() >= deadline:
                 return

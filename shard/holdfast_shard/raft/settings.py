@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
+
+from holdfast.protocol.limits import ELECTION_TIMEOUT_S
 
 from .journal import SEGMENT_BYTES
 
@@ -13,7 +15,7 @@ class ReplicaConfig:
 
     heartbeat_s: float = 0.1
     """The interval between a leader's heartbeats."""
-    election_min_s: float = 0.7
+    election_min_s: float = ELECTION_TIMEOUT_S
     """The minimum election timeout. A leader also steps down after this long without a quorum or a disk sync."""
     election_max_s: float = 1.2
     broken_link_s: float = 0.05
@@ -35,11 +37,20 @@ class ReplicaConfig:
     segment_bytes: int = SEGMENT_BYTES
     """The size at which the journal starts a new segment file."""
     snapshot_chunk_bytes: int = 256 << 10
-    snapshot_window_bytes: int = 1 << 20
+    snapshot_window_bytes: int = 4 << 20
+    """The limit on unconfirmed snapshot bytes per follower. On a narrow link, `BulkWindow` allows fewer."""
     apply_budget_s: float = 0.002
     apply_bytes: int = 256 << 10
     """The limit on the bytes of log entries that are applied in one step. If the host has a stopwatch, `apply_budget_s`
     also limits the step's duration."""
+
+    def with_election_timeout(self, timeout_s: float) -> ReplicaConfig:
+        """Return these settings with another minimum election timeout, and a maximum in the same proportion.
+
+        The heartbeat interval stays the same, so that nodes with different timeouts can work together.
+        """
+        scale = timeout_s / self.election_min_s
+        return replace(self, election_min_s=timeout_s, election_max_s=self.election_max_s * scale)
 
     def validate(self) -> None:
         """Raise ValueError for the first invalid setting."""
