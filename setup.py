@@ -23,7 +23,7 @@ COMPILED = {
     """,
     "shard/holdfast_shard": """
         node/engine_loop node/listener node/peers node/requests node/service
-        raft/append_file raft/elections raft/host raft/journal raft/links raft/log raft/member
+        raft/append_file raft/bulk_window raft/elections raft/host raft/journal raft/links raft/log raft/member
         raft/replica raft/replication raft/segments raft/settings
         machine/base machine/lock_machine machine/meta
         machine/account machine/acquire machine/backlog machine/claims machine/client_table machine/dispatch

@@ -152,9 +152,10 @@ class Peers:
         for peer, bundles in messages.items():
             connection = self._live.get(peer)
             if connection is not None:
-                for bundle in bundles:
-                    # Send immediately, not at the end of the turn, so that the followers write while this node syncs.
-                    connection.send_now(_PEER, 0, 0, bundle)
+                for bundle in bundles[:-1]:
+                    connection.send(_PEER, 0, 0, bundle)
+                # Send immediately, not at the end of the turn, so that the followers write while this node syncs.
+                connection.send_now(_PEER, 0, 0, bundles[-1])
 
     @property
     def connections(self) -> set[Connection]:

@@ -8,10 +8,13 @@ the snapshot.
 from __future__ import annotations
 
 import zlib
+from collections import deque
 from collections.abc import Callable, Iterator
 from functools import partial
+from math import inf
 from typing import TYPE_CHECKING, Final
 
+from .bulk_window import Piece
 from .elections import Elections
 from .interface import ReplicaConfig, StateMachine
 from .loading import LoadJob
@@ -247,12 +250,13 @@ class Compaction:
 class _Outgoing:
     """The leader's state for a snapshot that it is sending. Invariant: acknowledged <= sent <= snapshot.size."""
 
-    __slots__ = ("acknowledged", "nudged_at", "rewound_to", "sent", "snapshot")
+    __slots__ = ("acknowledged", "nudged_at", "pieces", "rewound_to", "sent", "snapshot")
 
     def __init__(self, snapshot: Snapshot) -> None:
         self.snapshot = snapshot
         self.sent = 0
         self.acknowledged = 0
+        self.pieces: deque[Piece] = deque()
         self.nudged_at = -1
         self.rewound_to = -1
         """The offset from which the leader last resent the snapshot. After a lost chunk, every later chunk in flight
@@ -262,12 +266,14 @@ class _Outgoing:
 class _Incoming:
     """The follower's state for a partly received snapshot."""
 
-    __slots__ = ("identity", "offset", "writer")
+    __slots__ = ("chunk_at", "identity", "offset", "writer")
 
     def __init__(self, identity: tuple[int, int, int, int], writer: SnapshotReceiver) -> None:
         self.identity = identity
         self.writer = writer
         self.offset = 0
+        self.chunk_at = -inf
+        """The time at which the last chunk arrived."""
 
 
 class SnapshotTransfer:
@@ -299,14 +305,10 @@ class SnapshotTransfer:
     # Leader side.
 
     def offer(self, peer: int) -> None:
+        """Start a transfer of the newest snapshot to `peer`. `pump` sends its chunks."""
         snapshot = self._compaction.snapshot
         assert snapshot is not None, "a compacted log must have a snapshot"
-        transfer = self._outgoing.get(peer)
-        if transfer is None:
-            self._outgoing[peer] = _Outgoing(snapshot)
-        else:
-            transfer.sent = transfer.acknowledged
-        self._send(peer)
+        self._outgoing[peer] = _Outgoing(snapshot)
 
     @property
     def sending(self) -> bool:
@@ -329,8 +331,11 @@ class SnapshotTransfer:
         transfer = self._outgoing.get(peer)
         return transfer is not None and transfer.acknowledged == transfer.snapshot.size
 
-    def accepted(self, peer: int) -> None:
-        self._outgoing.pop(peer, None)
+    def accepted(self, peer: int, now: float) -> None:
+        """End the transfer to `peer`, which can now continue from the log."""
+        transfer = self._outgoing.pop(peer, None)
+        if transfer is not None:
+            self._replica.host.bulk_window(peer).confirm(transfer.pieces, transfer.sent, now)
 
     def stepped_down(self) -> None:
         self._outgoing.clear()
@@ -341,57 +346,75 @@ class SnapshotTransfer:
         self._outgoing.pop(peer, None)
 
     def nudge(self, peer: int, match: int) -> None:
-        """Handle a heartbeat response during a transfer. If the follower has confirmed no chunk since the previous
-        heartbeat response, resend the unconfirmed chunks."""
+        """Handle a heartbeat response during a transfer.
+
+        A follower that has confirmed no chunk since its previous response is probably behind a slow link, so the leader
+        repeats only the last byte. If the follower has discarded a chunk, that byte makes it request a resend.
+        """
         transfer = self._outgoing.get(peer)
         if transfer is None or match >= transfer.snapshot.index:
-            self._outgoing.pop(peer, None)
             self.offer(peer)
             return
         transfer.rewound_to = -1
-        if transfer.nudged_at == transfer.acknowledged:
-            transfer.sent = transfer.acknowledged
-            self._send(peer)
-        else:
-            transfer.nudged_at = transfer.acknowledged
+        if transfer.nudged_at == transfer.acknowledged and transfer.sent:
+            self._send_chunk(peer, transfer.snapshot, transfer.sent - 1, 1)
+        transfer.nudged_at = transfer.acknowledged
 
-    def _send(self, peer: int) -> None:
-        transfer = self._outgoing[peer]
-        replica = self._replica
-        newest = self._compaction.snapshot
-        if newest is not None and replica.log.first_index > transfer.snapshot.index:
-            # The entries after the snapshot in transit were compacted, so the follower would need another snapshot
-            # right away. Switch to the newest one.
-            transfer = self._outgoing[peer] = _Outgoing(newest)
-        snapshot = transfer.snapshot
+    def pump(self, peer: int, now: float) -> None:
+        """Send as many chunks to `peer` as flow control allows."""
+        replica, config = self._replica, self._config
         if not replica.reachable(peer):
             return
-        while transfer.sent < snapshot.size and (
-            transfer.sent - transfer.acknowledged < self._config.snapshot_window_bytes
-        ):
-            data = snapshot.read(transfer.sent, self._config.snapshot_chunk_bytes)
-            chunk = SnapshotChunk(
-                replica.group, replica.term, snapshot.index, snapshot.term, snapshot.size, snapshot.crc,
-                transfer.sent, zlib.crc32(data), data,
-            )  # fmt: skip
-            replica.send(peer, chunk)
-            transfer.sent += len(data)
+        if replica.log.first_index > self.index_sent_to(peer):
+            # The entries after the snapshot in transit were compacted, so the follower would need another snapshot
+            # right away. Switch to the newest one.
+            self.offer(peer)
+        transfer, window = self._outgoing[peer], replica.host.bulk_window(peer)
+        end = min(transfer.snapshot.size, transfer.acknowledged + config.snapshot_window_bytes)
+        while transfer.sent < end and (allowance := window.allowance(replica.group, transfer.pieces, now)):
+            size = self._send_chunk(peer, transfer.snapshot, transfer.sent, min(allowance, config.snapshot_chunk_bytes))
+            transfer.sent += size
+            transfer.pieces.append(window.add(replica.group, transfer.sent, size, now))
+
+    def _send_chunk(self, peer: int, snapshot: Snapshot, offset: int, size_max: int) -> int:
+        """Send one chunk and return its size."""
+        replica = self._replica
+        data = snapshot.read(offset, size_max)
+        chunk = SnapshotChunk(
+            replica.group, replica.term, snapshot.index, snapshot.term, snapshot.size, snapshot.crc,
+            offset, zlib.crc32(data), data,
+        )  # fmt: skip
+        replica.send(peer, chunk)
+        return len(data)
 
     def on_progress(self, peer: int, message: SnapshotProgress, now: float) -> None:
         transfer = self._outgoing.get(peer)
         self._replica.alive(peer, now)
         if transfer is None or transfer.snapshot.index != message.index or message.offset > transfer.snapshot.size:
             return
+        window = self._replica.host.bulk_window(peer)
         if message.resend:
             if message.offset == transfer.rewound_to:
                 return
+            window.confirm(transfer.pieces, transfer.sent, now)  # The follower discards them.
             transfer.sent = transfer.acknowledged = transfer.rewound_to = message.offset
         else:
             transfer.acknowledged = max(transfer.acknowledged, message.offset)
             transfer.sent = max(transfer.sent, transfer.acknowledged)
-        self._send(peer)
+            window.confirm(transfer.pieces, message.offset, now)
 
     # Follower side.
+
+    def report_if_receiving(self, peer: int, now: float) -> bool:
+        """Respond to a heartbeat with the progress of a snapshot that is arriving. Return False if there is none.
+
+        Any other response makes a leader of release 0.5.0 or earlier repeat all chunks that are still in flight.
+        """
+        replica, incoming = self._replica, self._incoming
+        if incoming is None or now - incoming.chunk_at >= self._config.election_min_s:
+            return False
+        replica.send(peer, SnapshotProgress(replica.group, replica.term, incoming.identity[0], incoming.offset, False))
+        return True
 
     def ask(self, peer: int, now: float) -> None:
         """Tell the leader that this replica has no state, and whether it can receive a snapshot now.
@@ -430,6 +453,7 @@ class SnapshotTransfer:
             replica.ack_due = True
             return
         incoming = self._incoming_of(message)
+        incoming.chunk_at = now
         whole = self.chunk_is_whole(message)
         if message.offset == incoming.offset and whole and message.offset + len(message.data) <= message.size:
             incoming.writer.write(message.data)

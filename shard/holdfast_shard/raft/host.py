@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Final
 
 import msgspec
 
+from .bulk_window import BulkWindow
 from .compaction import SnapshotJob
 from .interface import Applied, Proposal, ReplicaConfig, ReplicaHalted, StateMachine
 from .links import Link
@@ -99,6 +100,7 @@ class MultiRaftHost(ReplicaHost):
         self._durable = journal.durable
         self._links: dict[int, Link] = {}
         """The link to each node that has connected, whether or not it shares a group with this one."""
+        self._bulk_windows: dict[int, BulkWindow] = {}
         self._awake: dict[int, Replica] = {}
         self._writing: dict[int, Replica] = {}
         """The replicas that may have writes that are not durable yet."""
@@ -246,6 +248,7 @@ class MultiRaftHost(ReplicaHost):
         if peer not in self._links:
             self._links[peer] = Link(peer, self._rng)
         self._links[peer].connected()
+        self._bulk_windows[peer] = BulkWindow(self._config.election_max_s, self._wake_if_present)
         self._replies[peer] = {}
         for replica in self._talking_to(peer):
             replica.connected(peer, now)
@@ -431,6 +434,10 @@ class MultiRaftHost(ReplicaHost):
             else:
                 self.wake_at(group, at)
 
+    def _wake_if_present(self, group: int) -> None:
+        if group in self.replicas:
+            self.wake(group)
+
     def _work(self, now: float) -> None:
         awake, self._awake = self._awake, {}
         for group, replica in awake.items():
@@ -544,6 +551,9 @@ class MultiRaftHost(ReplicaHost):
 
     def connection(self, peer: int) -> int:
         return self._links[peer].mine
+
+    def bulk_window(self, peer: int) -> BulkWindow:
+        return self._bulk_windows[peer]
 
     def post(self, peer: int, message: GroupMessage) -> None:
         self._links[peer].outbox.append(message)

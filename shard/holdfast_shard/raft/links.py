@@ -15,8 +15,11 @@ from .messages import Append, Bundle, Message, SnapshotChunk, encode
 
 REPLACES: Final = ("_SyncObj__transport", "_SyncObj__onNodeConnected", "_SyncObj__connectedNodes")
 
-BUNDLE_BYTES: Final = 1 << 20
-"""Once a bundle of messages holds this many bytes of log entries and snapshot chunks, a new bundle is started."""
+BUNDLE_BYTES: Final = 16 << 10
+"""Once a bundle of messages holds this many bytes of log entries and snapshot chunks, a new bundle is started.
+
+The peer can respond to a bundle only when all of it has arrived, so a large one looks like silence on a narrow link.
+"""
 
 CONNECTIONS_MAX: Final = 64
 """The limit on distinct connection numbers that a peer may use on one connection.
@@ -113,12 +116,12 @@ def _parts(outbox: list[Message]) -> list[list[Message]]:
     parts: list[list[Message]] = [[]]
     size = 0
     for message in outbox:
+        if size >= BUNDLE_BYTES:
+            parts.append([])
+            size = 0
         if type(message) is Append:
             size += sum(len(command) for _, command in message.entries)
         elif type(message) is SnapshotChunk:
             size += len(message.data)
-        if size > BUNDLE_BYTES and parts[-1]:
-            parts.append([])
-            size = 0
         parts[-1].append(message)
     return parts

@@ -5,6 +5,7 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from typing import Final
 
+from .bulk_window import BulkWindow
 from .engine import Engine
 from .loading import LoadJob
 from .log import Durability, Log
@@ -29,6 +30,8 @@ class ReplicaHost(ABC):
     def post(self, peer: int, message: GroupMessage) -> None: ...
     @abstractmethod
     def connection(self, peer: int) -> int: ...
+    @abstractmethod
+    def bulk_window(self, peer: int) -> BulkWindow: ...
     @abstractmethod
     def spare_due(self, peer: int, now: float) -> float: ...
     @abstractmethod

@@ -20,6 +20,7 @@ from collections import deque
 from math import inf
 from typing import Final
 
+from .bulk_window import Piece
 from .compaction import SnapshotTransfer
 from .elections import Elections
 from .interface import ReplicaConfig
@@ -36,7 +37,9 @@ REPLACES: Final = (
     "_applyCommand",
 )
 
-PROBE_BYTES: Final = 64 << 10
+PROBE_BYTES: Final = 2 << 10
+"""The limit on the entry bytes in a probe. It is small, because all groups probe at once after a reconnection, and each
+repeats its probe at every heartbeat until the response arrives."""
 
 
 class Sending(enum.Enum):
@@ -59,8 +62,8 @@ class Progress:
     """
 
     __slots__ = (
-        "counted", "heard_at", "in_flight", "in_flight_bytes", "match", "next", "probing", "snapshot_from", "spare",
-        "state", "votes",
+        "counted", "heard_at", "in_flight", "in_flight_bytes", "match", "next", "pieces", "probing", "snapshot_from",
+        "spare", "state", "votes",
     )  # fmt: skip
 
     def __init__(self, following: int, votes: bool) -> None:
@@ -81,6 +84,8 @@ class Progress:
         had the entry that it last acknowledged."""
         self.in_flight: deque[tuple[int, int]] = deque()
         self.in_flight_bytes = 0
+        self.pieces: deque[Piece] = deque()
+        """The appends in flight that count as bulk data."""
 
     def restart(self, following: int) -> None:
         """Return to probing at the index `following`, and treat all appends in flight as lost."""
@@ -89,6 +94,7 @@ class Progress:
         self.next = max(following, self.match + 1)
         self.in_flight.clear()
         self.in_flight_bytes = 0
+        self.pieces.clear()
 
     def acknowledged(self, index: int) -> None:
         self.match = max(self.match, index)
@@ -224,11 +230,13 @@ class Replication:
                 if at > now:
                     due = min(due, at)
                 elif self.window_open(progress):
-                    self._stream(peer, progress, last)
+                    self._stream(peer, progress, last, now)
             elif progress.state is Sending.PROBE and not progress.probing and self._may_send(peer):
                 self._probe(peer, progress)
             elif progress.state is Sending.PREPARING and self._snapshot_transfer.prepare(progress.snapshot_from):
                 self._send_snapshot(peer, progress)
+            if progress.state is Sending.SNAPSHOT:
+                self._snapshot_transfer.pump(peer, now)
         return due
 
     def window_open(self, progress: Progress) -> bool:
@@ -238,14 +246,23 @@ class Replication:
     def _may_send(self, peer: int) -> bool:
         return self._replica.reachable(peer) and peer not in self.diverged
 
-    def _stream(self, peer: int, progress: Progress, last: int) -> None:
+    def _stream(self, peer: int, progress: Progress, last: int, now: float) -> None:
         if not self._may_send(peer):
             return
+        replica = self._replica
         while progress.next <= last and self.window_open(progress):
-            if progress.next <= self._replica.log.first_index:
+            if progress.next <= replica.log.first_index:
                 self._send_snapshot(peer, progress)
                 return
-            count, size = self._append(peer, progress.next, self._config.append_bytes)
+            if progress.spare or progress.next <= replica.log.commit_index:
+                window = replica.host.bulk_window(peer)
+                allowance = window.allowance(replica.group, progress.pieces, now)
+                if not allowance:
+                    return
+                count, size = self._append(peer, progress.next, min(allowance, self._config.append_bytes), 1)
+                progress.pieces.append(window.add(replica.group, progress.next + count - 1, size, now))
+            else:
+                count, size = self._append(peer, progress.next, self._config.append_bytes, 1)
             progress.next += count
             progress.in_flight.append((progress.next - 1, size))
             progress.in_flight_bytes += size
@@ -255,16 +272,16 @@ class Replication:
             self._send_snapshot(peer, progress)
             return
         progress.probing = True
-        self._append(peer, progress.next, PROBE_BYTES)
+        self._append(peer, progress.next, PROBE_BYTES, 0)
 
     def _send_snapshot(self, peer: int, progress: Progress) -> None:
         progress.state = Sending.SNAPSHOT
         self._snapshot_transfer.offer(peer)
 
-    def _append(self, peer: int, following: int, size_max: int) -> tuple[int, int]:
+    def _append(self, peer: int, following: int, size_max: int, count_min: int) -> tuple[int, int]:
         """Send one append that starts at the index `following`. Return the number of entries and their size in bytes.
 
-        The first entry is always included, even if it exceeds `size_max`.
+        The first `count_min` entries are included even if they exceed `size_max`.
         """
         replica = self._replica
         log = replica.log
@@ -272,7 +289,7 @@ class Replication:
         size = 0
         for index in range(following, log.last_index + 1):
             command, _, term = log.entry(index)
-            if entries and size + len(command) > size_max:
+            if size + len(command) > size_max and len(entries) >= count_min:
                 break
             entries.append((term, command))
             size += len(command)
@@ -305,7 +322,9 @@ class Replication:
             progress.spare = self._majority_has(index)
         if index > 0:
             progress.acknowledged(index)
-            self._agreed(peer, progress)
+            if progress.pieces:
+                self._replica.host.bulk_window(peer).confirm(progress.pieces, index, now)
+            self._agreed(peer, progress, now)
         elif progress.state is Sending.PROBE:
             progress.probing = False
         elif progress.state is Sending.SNAPSHOT:
@@ -324,7 +343,7 @@ class Replication:
                 count += 1
         return self._replica.is_majority(count)
 
-    def _agreed(self, peer: int, progress: Progress) -> None:
+    def _agreed(self, peer: int, progress: Progress, now: float) -> None:
         """Start streaming to a follower whose log matches up to `match`, or send a snapshot if it is too far behind."""
         if progress.state is Sending.STREAM:
             return
@@ -335,7 +354,7 @@ class Replication:
                 # The entries that the follower needs were compacted during the probe.
                 self._send_snapshot(peer, progress)
             return
-        self._snapshot_transfer.accepted(peer)
+        self._snapshot_transfer.accepted(peer, now)
         progress.restart(progress.match + 1)
         progress.state = Sending.STREAM
         if not progress.votes:
@@ -531,6 +550,8 @@ class Follower:
             return None
         self.leader_term = term
         self.leader_commit = commit
+        if self._snapshot_transfer.report_if_receiving(peer, now):
+            return None
         if replica.is_loading or not replica.has_state:
             self._snapshot_transfer.ask(peer, now)
             return None

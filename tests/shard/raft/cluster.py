@@ -8,6 +8,7 @@ from __future__ import annotations
 import heapq
 import itertools
 import random
+from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
 
 import msgspec
@@ -106,6 +107,13 @@ class Cluster:
         self.config = config
         self.now = 100.0
         self.delay_s = delay_s
+        self.delays_s: dict[tuple[int, int], float] = {}
+        """The delays of the (source, target) pairs that differ from `delay_s`."""
+        self.bytes_per_s = float("inf")
+        """The bandwidth of each link in each direction."""
+        self.carried: Counter[tuple[int, int]] = Counter()
+        """The bytes that each source has sent to each target."""
+        self._busy_until: dict[tuple[int, int], float] = {}
         self.jitter_s = 0.0
         self.loss = 0.0
         self.repeat = 0.0
@@ -330,8 +338,11 @@ class Cluster:
             return
         if self.loss and self.rng.random() < self.loss:
             return
+        link = (source, target)
+        self.carried[link] += len(message)
+        self._busy_until[link] = max(self._busy_until.get(link, 0.0), self.now) + len(message) / self.bytes_per_s
         for _ in range(2 if self.repeat and self.rng.random() < self.repeat else 1):
-            at = self.now + self.delay_s + self.rng.random() * self.jitter_s
+            at = self._busy_until[link] + self.delays_s.get(link, self.delay_s) + self.rng.random() * self.jitter_s
             at = max(at, self._fifo.get((source, target), 0.0))
             self._fifo[(source, target)] = at
             heapq.heappush(self._events, (at, next(self._number), source, target, message))
