@@ -20,6 +20,7 @@ COMPILED = {
         core/channel core/client core/clocks core/delegated core/lease core/lock core/refusals core/runtime core/session
         core/batch core/claim core/confirmations core/grant core/read_channel core/watch _util/sampling protocol/names
         agent/connection agent/core agent/gathering agent/idle agent/key_client agent/locks agent/quiet protocol/stream
+        protocol/_distance
     """,
     "shard/holdfast_shard": """
         node/engine_loop node/listener node/peers node/requests node/service

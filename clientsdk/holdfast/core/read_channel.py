@@ -13,6 +13,7 @@ from typing import Final
 
 import msgspec
 
+from holdfast.protocol._distance import Distance
 from holdfast.protocol.errors import Code, HoldfastError, InvalidArgument, OutcomeUnknown, Throttled, Unavailable
 from holdfast.protocol.frames import Kind, OperationBatch, Options, Status, decode_answers, encode, is_priority
 from holdfast.protocol.limits import (
@@ -37,6 +38,13 @@ BATCHES_IN_FLIGHT_MAX: Final = 2
 Sending it earlier would only produce smaller batches, and each Raft log entry costs the three nodes as much as a
 hundred operations (docs/internals/adr/0008-batching.md).
 """
+PIPELINED_BATCHES_MAX: Final = 16
+"""The size of the in-flight window if the group is distant."""
+BATCHES_PER_ROUND_TRIP: Final = 12
+"""The rate at which batches are sent to a distant group. Even spacing keeps a burst from using up the window."""
+PIPELINED_REQUESTS_MAX: Final = 96
+"""The number of requests in flight to all groups at which a client stops pipelining. A router stops reading from a
+connection with too many, which would delay keepalives."""
 OUT_LONG_MS: Final = 500.0
 """The time after which a batch in flight is suspected to be lost.
 
@@ -107,6 +115,10 @@ class ReadChannel:
         self._throttle: Refusal | None = None
         """The rejection that caused the throttling."""
         self._in_flight: dict[int, Batch] = {}
+        self._distance = Distance()
+        self._last_sent_ms = 0.0
+        self._keepalive_batches: list[Batch] = []
+        """The latest batches that were sent beyond the window."""
         self.resend: list[Batch] = []
         """The batches to send again, each at its ``resend_ms``."""
         self._retries = RetryPace(runtime.now_ms)
@@ -288,7 +300,8 @@ class ReadChannel:
 
     def _send_keepalives(self, now_ms: float) -> None:
         """Send the queued keepalives even though the window is full."""
-        if len(self._in_flight) >= BATCHES_IN_FLIGHT_MAX + KEEPALIVE_BATCHES_MAX:
+        self._keepalive_batches = [batch for batch in self._in_flight.values() if batch in self._keepalive_batches]
+        if len(self._keepalive_batches) >= KEEPALIVE_BATCHES_MAX:
             return
         self._keepalives_due_ms = inf
         apart = self._new_batch(now_ms, now_ms + self._runtime.timeout_ms)
@@ -305,6 +318,7 @@ class ReadChannel:
         if not apart.callers:
             return
         if self._seal(apart, now_ms):
+            self._keepalive_batches.append(apart)
             self._send(apart, now_ms)
         else:
             self.urgent.appendleft(apart)
@@ -319,7 +333,7 @@ class ReadChannel:
             self._drop_abandoned()
         if self.resend:
             for batch in [batch for batch in self.resend if batch.resend_ms <= now_ms]:
-                if len(self._in_flight) >= BATCHES_IN_FLIGHT_MAX:
+                if len(self._in_flight) >= self._window:
                     break
                 self.resend.remove(batch)
                 self._send(batch, now_ms)
@@ -345,7 +359,10 @@ class ReadChannel:
                     self._abandon(batch, unwritable)
         if not (self.queue or self.urgent):
             self._keepalives_due_ms = inf
-        elif self._keepalives_due_ms > now_ms:
+            return
+        if now_ms < (pipelined_ms := self._next_pipelined_ms()):
+            self._runtime.wake(pipelined_ms)
+        if self._keepalives_due_ms > now_ms:
             self._runtime.wake(self._keepalives_due_ms)
         elif self._in_flight:
             self._send_keepalives(now_ms)
@@ -360,9 +377,27 @@ class ReadChannel:
 
     def _may_follow(self, batch: Batch, now_ms: float) -> bool:
         """Return whether the batch may be sent while another batch is in flight."""
+        if self._next_pipelined_ms() <= now_ms:
+            return True
         if len(self._in_flight) >= BATCHES_IN_FLIGHT_MAX:
             return False
         return batch.full or now_ms - next(iter(self._in_flight.values())).sent_ms > OUT_LONG_MS
+
+    @property
+    def _window(self) -> int:
+        """The number of batches that may be in flight."""
+        if self._distance.round_trip_s and self._runtime.requests_in_flight < PIPELINED_REQUESTS_MAX:
+            return PIPELINED_BATCHES_MAX
+        return BATCHES_IN_FLIGHT_MAX
+
+    def _next_pipelined_ms(self) -> float:
+        """Return when the next batch may go to a distant group, or infinity if it has to wait for a response.
+
+        Nothing is pipelined while batches are being rejected, because many small batches would use up the retry budget.
+        """
+        if not self._distance.round_trip_s or self.resend or len(self._in_flight) >= self._window:
+            return inf
+        return self._last_sent_ms + 1000 * self._distance.round_trip_s / BATCHES_PER_ROUND_TRIP
 
     def _seal(self, batch: Batch, now_ms: float) -> bool:
         """Assign sequence numbers and encode the batch. Return False if the group has no room for its responses yet."""
@@ -382,6 +417,7 @@ class ReadChannel:
 
     def _send(self, batch: Batch, now_ms: float) -> None:
         runtime = self._runtime
+        self._last_sent_ms = now_ms
         batch.attempts += 1
         if batch.attempts == 1:
             self._retries.sent += 1
@@ -413,6 +449,11 @@ class ReadChannel:
         if batch is None:
             return
         sent_ms = batch.sent_ms
+        if batch.attempts == 1:
+            now_ms, operations = self._runtime.now_ms, len(statuses)
+            for other in self._in_flight.values():
+                operations += len(other.callers)
+            self._distance.add(now_ms / 1000, (now_ms - sent_ms) / 1000, operations)
         if len(statuses) == len(batch.callers):
             self._forget(batch)
             if statuses and statuses[0] == _UNREGISTERED:
@@ -680,6 +721,6 @@ class ReadChannel:
             if not batch.expired:
                 due = min(due, batch.deadline_ms)
         due = min(due, *(batch.resend_ms for batch in self._in_flight.values()), inf)
-        if self._runtime.connected and self.resend and len(self._in_flight) < BATCHES_IN_FLIGHT_MAX:
+        if self._runtime.connected and self.resend and len(self._in_flight) < self._window:
             due = min(due, *(batch.resend_ms for batch in self.resend))
         return due

@@ -139,6 +139,11 @@ class Runtime:
         self.driver.send(kind, group, request, body)
         return request
 
+    @property
+    def requests_in_flight(self) -> int:
+        """The number of requests to all groups that have no response yet."""
+        return len(self._requests)
+
     def flush_soon(self) -> None:
         if not self._flushing and self.connected:
             self._flushing = True

@@ -84,7 +84,7 @@ class GroupDispatch:
     @property
     def is_stalled(self) -> bool:
         """Whether the group has no leader or has been silent for ``STALLED_S``, so that a new batch would wait."""
-        return not self.leader or self.breaker.silent_s >= STALLED_S
+        return not self.leader or self.breaker.silent_s >= STALLED_S + min(self._writes.limit.far_s, FAR_S_MAX)
 
     @property
     def is_down(self) -> bool:
@@ -245,16 +245,16 @@ class GroupDispatch:
         # Only writes wait for each other, because reads need no log entry.
         while not self._writes.is_collecting(now):
             self.is_delaying = self._writes.is_delaying(now)
-            if self.is_delaying or not (batches := self._writes.gather()):
+            if self.is_delaying or not (batches := self._writes.gather(now)):
                 break
             self._send(_OPS, batches, now)
-        while batches := self._reads.gather():
+        while batches := self._reads.gather(now):
             self._send(_READ, batches, now)
 
     def _probe(self, now: float) -> None:
         """Send a single batch to find out whether the node has become the leader again. The other batches wait."""
         for kind, queue in self.send_queues.items():
-            if not self._in_flight and (batches := queue.gather(batches_max=1)):
+            if not self._in_flight and (batches := queue.gather(now, batches_max=1)):
                 self._send(kind, batches, now)
 
     def _send(self, kind: int, batches: list[PendingBatch], now: float) -> None:
@@ -393,7 +393,9 @@ def looked_at(kinds: bytes, answers: bytes) -> int:
 
 
 STALLED_S: Final = 0.25
-"""The time without a response after which a group counts as stalled. It is ten times the usual latency target."""
+"""The time without a response after which a group counts as stalled. It is ten times the usual latency target. A
+distant group also gets its round trip, up to ``FAR_S_MAX``."""
+FAR_S_MAX: Final = 0.6
 SILENT_S: Final = 3.0
 """The time without a response after which the breaker opens. An election takes at most half as long."""
 PROBE_S_MIN: Final = 0.25

@@ -10,6 +10,7 @@ from heapq import heappop, heappush, heapreplace
 from math import ceil, inf
 from typing import Final
 
+from holdfast.protocol._distance import FAR_S, SPREAD_MAX, Distance
 from holdfast.protocol.errors import Code
 from holdfast.protocol.limits import (
     BATCHES_PER_GROUP_REQUEST_MAX,
@@ -24,7 +25,7 @@ from .records import PendingBatch, Sample
 PRIORITY_SHARE: Final = 3
 """The number of priority operations that are sent per ordinary operation while both kinds are waiting."""
 WAIT_S_MAX: Final = 0.1
-"""The maximum estimated wait in a queue.
+"""The maximum estimated wait in a queue, in addition to two round trips to a distant group.
 
 Queues exist to absorb bursts. Under sustained overload any queue fills up, and a longer queue only adds latency.
 """
@@ -109,7 +110,7 @@ class SendQueue:
     def _late_s(self, batch: PendingBatch, wait_s: float) -> float:
         """Return the seconds by which the batch would miss its deadline or exceed the maximum wait."""
         time_left_s = batch.deadline - batch.arrived
-        return max(wait_s - (time_left_s - self.limit.round_trip_s) / MARGIN, wait_s - WAIT_S_MAX)
+        return wait_s - min((time_left_s - self.limit.round_trip_s) / MARGIN, WAIT_S_MAX + 2 * self.limit.far_s)
 
     # Dequeueing.
 
@@ -121,6 +122,7 @@ class SendQueue:
             and limit.in_flight + self.operations < SMALL
             and limit.unloaded_s <= NEAR_S
             and now - latest.at < COLLECT_S_MAX
+            and not limit.distance.round_trip_s
         )
 
     def is_delaying(self, now: float) -> bool:
@@ -131,11 +133,20 @@ class SendQueue:
             and 0 < self.operations < SMALL - limit.in_flight
         )
 
-    def gather(self, batches_max: int = BATCHES_PER_GROUP_REQUEST_MAX) -> list[PendingBatch]:
+    def _may_pipeline(self, now: float) -> bool:
+        """Return whether a request may exceed ``REQUESTS_IN_FLIGHT_MAX`` now, because the group is distant."""
+        gap_s = self.limit.distance.round_trip_s / REQUESTS_PER_ROUND_TRIP
+        return (
+            gap_s > 0
+            and self.requests_in_flight < PIPELINED_REQUESTS_MAX
+            and (self.latest is None or now - self.latest.at >= gap_s)
+        )
+
+    def gather(self, now: float, batches_max: int = BATCHES_PER_GROUP_REQUEST_MAX) -> list[PendingBatch]:
         """Remove and return the batches for the next group request. The list is empty if nothing can be sent now."""
         batches: list[PendingBatch] = []
         waiting = self._others.waiting + self._priority.waiting
-        if not waiting or self.requests_in_flight >= REQUESTS_IN_FLIGHT_MAX:
+        if not waiting or (self.requests_in_flight >= REQUESTS_IN_FLIGHT_MAX and not self._may_pipeline(now)):
             return batches
         room = min(self.limit.room(self.operations), OPERATIONS_PER_GROUP_REQUEST_MAX)
         if not room:
@@ -380,6 +391,9 @@ class FairQueue:
 
 
 REQUESTS_IN_FLIGHT_MAX: Final = 4
+PIPELINED_REQUESTS_MAX: Final = 64
+REQUESTS_PER_ROUND_TRIP: Final = 48
+"""The rate at which further requests go to a distant group, until ``PIPELINED_REQUESTS_MAX`` are in flight."""
 LIMIT_MIN: Final = 512
 """The lowest concurrency limit. With smaller requests, a group would spend too much CPU time per operation."""
 LIMIT_START: Final = 2_048
@@ -390,7 +404,7 @@ MANY: Final = LIMIT_MIN // 2
 """A round trip is used to measure the group's throughput if at least this many operations are in flight."""
 INCREASE: Final = 128
 """The number of operations by which the concurrency limit grows each time that as many operations as the limit have
-completed."""
+completed. For a distant group it is larger, so that the limit grows as much per second."""
 DECREASE: Final = 0.8
 LOWEST_CUT: Final = 0.5
 """The bound on a single decrease: the concurrency limit is never multiplied by a smaller factor than this."""
@@ -427,6 +441,9 @@ class ConcurrencyLimit:
         """The longest round trip time at which the limit still grows."""
         self.unloaded_s = inf
         """The shortest recent round trip time with few operations in flight."""
+        self.distance = Distance()
+        self._remeasure_at = -inf
+        """The earliest time at which a longer distance may discard the baseline again."""
         self._base_s = inf
         """The shortest unloaded round trip time in the current window. ``_base_before_s`` holds the last such
         measurement from an earlier window."""
@@ -434,6 +451,11 @@ class ConcurrencyLimit:
         self._window_ends = -inf
         self._probing_since = inf
         self._lowered_at = -inf
+
+    @property
+    def far_s(self) -> float:
+        """The unloaded round trip time if the group is distant, and otherwise 0. Load does not change it."""
+        return self.unloaded_s if FAR_S <= self.unloaded_s < inf else 0.0
 
     def room(self, waiting: int) -> int:
         """Return how many of the ``waiting`` operations the next group request may contain.
@@ -468,7 +490,8 @@ class ConcurrencyLimit:
         target_s = self.target_s
         if took_s <= target_s:
             if sample.in_flight * 2 >= self.limit:
-                self._set(self.limit + INCREASE * sample.operations / self.limit)
+                increase = INCREASE * max(self.far_s / TARGET_S_MIN, 1.0)
+                self._set(self.limit + increase * sample.operations / self.limit)
         elif sample.at >= self._lowered_at:
             self._lower(1 - DECREASE * (took_s - target_s) / took_s, now)
 
@@ -487,6 +510,15 @@ class ConcurrencyLimit:
             elif self._window_ends > -inf:
                 self._probing_since = min(self._probing_since, now)
             self._window_ends = now + BASE_WINDOW_S
+        self.distance.add(now, took_s, sample.in_flight)
+        if took_s > self.target_s and self.distance.round_trip_s > self.target_s and now >= self._remeasure_at:
+            # The leader has moved or a link has slowed down. If steady load is the cause, the probe will show it.
+            self._base_before_s, self._base_s = self.distance.round_trip_s, inf
+            self._probing_since = min(self._probing_since, now)
+            self._remeasure_at = self._window_ends = now + BASE_WINDOW_S
+        elif took_s < SPREAD_MAX * self.far_s and self._probing_since == inf and sample.in_flight > LITTLE:
+            # A distant group has many operations in flight even if none of them waits. It needs no probe then.
+            self._base_s = min(self.unloaded_s, took_s)
         alone = sample.in_flight == sample.operations and sample.at >= self._probing_since
         if sample.in_flight <= LITTLE or alone:
             self._base_s = min(self._base_s, took_s)

@@ -13,6 +13,7 @@ from collections.abc import Callable
 from math import ceil, inf
 from typing import Final, Protocol
 
+from holdfast.protocol._distance import Distance
 from holdfast.protocol.errors import BadMessage, Code, TooLarge
 from holdfast.protocol.frames import UNREADABLE, Event, decoder, encode
 from holdfast.protocol.levels import REVOKING
@@ -35,6 +36,9 @@ from .senders import Sender
 from .watches import Notice, Watches
 
 ENTRIES_IN_FLIGHT_MAX: Final = 4
+PIPELINED_ENTRIES_MAX: Final = 64
+ENTRIES_PER_ROUND_TRIP: Final = 48
+"""The rate at which further entries go to distant followers, until ``PIPELINED_ENTRIES_MAX`` are in flight."""
 PENDING_BYTES_MAX: Final = 32 << 20
 PENDING_REQUESTS_MAX: Final = 16_384
 PENDING_RETRY_MS: Final = 100
@@ -108,8 +112,9 @@ class Replica(Protocol):
 
 class _ProposedEntry:
     def __init__(
-        self, term: int, proposed_at: float, group_requests: list[GroupRequest], reads: list[GroupRequest]
+        self, term: int, proposed_at: float, size: int, group_requests: list[GroupRequest], reads: list[GroupRequest]
     ) -> None:
+        self.size = size
         self.term = term
         self.proposed_at = proposed_at
         self.group_requests = group_requests
@@ -154,6 +159,8 @@ class GroupService:
         been applied."""
         self._in_flight: dict[int, _ProposedEntry] = {}
         """The log entries that this replica has proposed and whose outcome is not known yet, by ascending index."""
+        self._distance = Distance()
+        self._proposed_at = 0.0
         self.commits = Durations()
         """The histogram of the time from proposing an entry to committing it."""
         self.recent_commits = recent_durations()
@@ -260,6 +267,7 @@ class GroupService:
                 self.handovers.add(result.events, now - (arrived or proposed.proposed_at))
             self.recent_commits.append(now - proposed.proposed_at)
             self.commits.add(now - proposed.proposed_at)
+            self._distance.add(now, now - proposed.proposed_at, 0)
             for group_request, answers in zip(proposed.group_requests, result.answers, strict=True):
                 if group_request.caller is not None:
                     if group_request.kept is not None:
@@ -316,10 +324,22 @@ class GroupService:
     def _next_entry_in_ms(self, now: float) -> int | None:
         """Return the milliseconds until the leader must propose an entry, or None if it has to wait for an event."""
         if self._pending or self._reads or (self._rising and not self._in_flight):
-            return 0 if len(self._in_flight) < ENTRIES_IN_FLIGHT_MAX else None
+            return 0 if len(self._in_flight) < ENTRIES_IN_FLIGHT_MAX else self._next_pipelined_in_ms(now)
         if self._in_flight:
             return None
         return 0 if self.machine.backlog else self.due_in_ms(now)
+
+    def _next_pipelined_in_ms(self, now: float) -> int | None:
+        """Return the milliseconds until an entry may exceed ``ENTRIES_IN_FLIGHT_MAX``, or None if it may not.
+
+        Only small entries do, so distance does not raise the bound on the bytes in flight.
+        """
+        gap_s = self._distance.round_trip_s / ENTRIES_PER_ROUND_TRIP
+        if not gap_s or len(self._in_flight) >= PIPELINED_ENTRIES_MAX:
+            return None
+        if sum(proposed.size for proposed in self._in_flight.values()) >= ENTRY_BYTES_MAX:
+            return None
+        return max(int((self._proposed_at + gap_s - now) * 1000), 0)
 
     def _serve_reads(self, now: float) -> None:
         """Serve one large read request or several small ones, so that reads cannot delay lock operations for long."""
@@ -425,13 +445,13 @@ class GroupService:
             for group_request in (*group_requests, *reads):
                 self._refuse(group_request)
             raise
-        self._stamped_term = proposal.term
+        self._stamped_term, self._proposed_at = proposal.term, now
         stale = self._in_flight.pop(proposal.index, None)
         if stale is not None:
             # This index was also proposed in an earlier term. That entry is in no log that could still win an election.
             for group_request in (*stale.group_requests, *stale.reads):
                 self._refuse(group_request)
-        self._in_flight[proposal.index] = _ProposedEntry(proposal.term, now, group_requests, reads)
+        self._in_flight[proposal.index] = _ProposedEntry(proposal.term, now, len(entry), group_requests, reads)
 
     def _control(self) -> Control | None:
         """Return the ``Control`` record for a leader's first log entry, or for an entry that raises the level.

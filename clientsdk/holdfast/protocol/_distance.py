@@ -1,0 +1,50 @@
+"""Decides from response times whether a peer is distant or merely busy (``docs/internals/adr/0008-batching.md``).
+
+A sender should pipeline its requests to a distant peer, but collect larger batches for a busy one. Distance delays all
+responses equally. The delay of a busy peer varies, and grows with the number of operations in flight.
+"""
+
+from __future__ import annotations
+
+from math import inf
+from typing import Final
+
+FAR_S: Final = 0.01
+"""The shortest round trip for which pipelining is worth the smaller batches."""
+OPERATION_S: Final = 0.00005
+"""The part of a response time that is attributed to each operation in flight, and not to distance."""
+WINDOW_S: Final = 0.5
+"""The period whose response times are compared with each other."""
+SPREAD_MAX: Final = 1.5
+"""The highest ratio of the median response time to the distance. Beyond it, queueing is the larger problem."""
+
+
+class Distance:
+    """An estimate of the network's share of the response times of one peer."""
+
+    __slots__ = ("_shortest_s", "_times_s", "_window_ends", "round_trip_s")
+
+    def __init__(self) -> None:
+        self.round_trip_s = 0.0
+        """The round trip to a distant peer, or 0 if the peer is near, is busy or has not responded yet."""
+        self._times_s: list[float] = []
+        self._shortest_s = inf
+        self._window_ends = -inf
+
+    def add(self, now: float, took_s: float, operations: int) -> None:
+        """Record the response time of a request that was in flight with ``operations``, including its own."""
+        travel_s = took_s - operations * OPERATION_S
+        if travel_s < FAR_S:
+            self._start_window(now, 0.0)
+            return
+        self._times_s.append(took_s)
+        self._shortest_s = min(self._shortest_s, travel_s)
+        if now >= self._window_ends:
+            median_s = sorted(self._times_s)[len(self._times_s) // 2]
+            self._start_window(now, self._shortest_s if median_s <= SPREAD_MAX * self._shortest_s else 0.0)
+
+    def _start_window(self, now: float, round_trip_s: float) -> None:
+        self.round_trip_s = round_trip_s
+        self._window_ends = now + WINDOW_S
+        if self._times_s:
+            self._times_s, self._shortest_s = [], inf
