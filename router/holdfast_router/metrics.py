@@ -121,7 +121,7 @@ class Metrics:
             single(lambda: int(self._directory.is_fresh)),
             "Whether the router has recently received a heartbeat from the meta group",
         )
-        gauge("redis.shared", self._redis("shared"), "Whether rate limits are shared through Redis")
+        gauge("redis.shared", self._redis("shared"), "Whether the Redis for rate limits responds in time")
         counter(
             "redis.fallbacks",
             self._redis("redis_fallbacks"),

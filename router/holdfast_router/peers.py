@@ -76,6 +76,8 @@ class Peers:
         """The connections to the nodes that relay messages."""
         self._lists: dict[int, list[RouterRecord]] = {}
         """The routers that each of those nodes has listed."""
+        self._others: list[RouterRecord] | None = None
+        """The result of :meth:`others`, until a list changes."""
         self._listeners: dict[str, Callable[[str, bytes], None]] = {}
         self._handlers: dict[str, Callable[[bytes], object]] = {}
         self._responding: set[asyncio.Task[None]] = set()
@@ -87,9 +89,15 @@ class Peers:
         """Return the other routers that are up or have failed recently, sorted by name.
 
         A failed router is omitted once another router has taken over its host and address.
+        Callers must not change the result.
         """
+        if self._others is None:
+            self._others = self._merge_lists()
+        return self._others
+
+    def _merge_lists(self) -> list[RouterRecord]:
         best: dict[str, RouterRecord] = {}
-        for record in itertools.chain.from_iterable(self._lists.values()):
+        for record in dict.fromkeys(itertools.chain.from_iterable(self._lists.values())):
             best[record.identity] = max(record, best.get(record.identity, record), key=_authority)
         best.pop(self.me.identity, None)
         running = [each for each in best.values() if each.state is RouterState.UP]
@@ -112,7 +120,7 @@ class Peers:
 
     def publish(self, notice: Notice[Q], content: Q, *, to: str = "") -> None:
         """Send a notice to the router with the identity ``to``, or else to all other routers."""
-        receivers = [to] if to else [each.identity for each in self.others()]
+        receivers = [to] if to else self._receivers()
         if receivers:
             self._send(receivers, Purpose.NOTICE, notice.name, 0, encode(content))
 
@@ -126,7 +134,7 @@ class Peers:
     async def gather(self, query: Query[Q, R], request: Q, timeout_s: float = GATHER_S) -> Gathered[R]:
         """Send a query to all routers, including this one, and return the responses that arrive in time."""
         payload, others, number = encode(request), self.others(), next(self._numbers)
-        reached = self._send([each.identity for each in others], Purpose.REQUEST, query.name, number, payload)
+        reached = self._send(self._receivers(), Purpose.REQUEST, query.name, number, payload)
         futures = {identity: asyncio.get_running_loop().create_future() for identity in reached}
         self._pending.update(((identity, number), future) for identity, future in futures.items())
         try:
@@ -169,6 +177,7 @@ class Peers:
         self._changed()
 
     def _changed(self) -> None:
+        self._others = None
         for observer in self._observers:
             observer()
 
@@ -227,9 +236,12 @@ class Peers:
                 self._send([request.sender], Purpose.FAILURE, request.topic, request.number, b"")
 
     def _describe(self, record: RouterRecord) -> None:
-        self.me = record
+        self.me, self._others = record, None
         for connection in self._links.values():
             connection.send_now(Msg.ROUTERS, 0, 0, encode(record))
+
+    def _receivers(self) -> list[str]:
+        return [each.identity for each in self.others() if each.is_peer and each.state is RouterState.UP]
 
     def _send(self, receivers: Iterable[str], purpose: Purpose, topic: str, number: int, payload: bytes) -> list[str]:
         """Send a message to each receiver through one node that reaches it. Return the receivers that have one."""
@@ -243,6 +255,8 @@ class Peers:
                 if record.identity in left and record.is_peer and record.state is RouterState.UP:
                     left.remove(record.identity)
                     by_node[node].append(record.identity)
+            if not left:
+                break
         for node, reached in by_node.items():
             message = Relayed(self.me.identity, reached, purpose, topic, number, payload)
             self._links[node].send(Msg.RELAY, 0, 0, encode(message))

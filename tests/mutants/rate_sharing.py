@@ -2,36 +2,35 @@
 
 from __future__ import annotations
 
-from msgspec.structs import replace
+from math import inf
 
-from holdfast.protocol.tenants import Quotas
-from holdfast_router.admission.sharing import Loan, Response, Sharing
+from holdfast_router.admission._balance import Balance
+from holdfast_router.admission.limiter import TokenBucket
+from holdfast_router.admission.sharing import Sharing, _Report
 
 from .mutant import Mutant, Promise, Selection, patch
 
 _SHARING = (Selection(("tests/router/admission/test_sharing.py",)),)
-_LOAN, _RECEIVE = Sharing._loan, Sharing._receive
+_ADD_REPORT, _UPDATE, _RECEIVE = Balance.add_report, Balance.update, Sharing._receive
 
 
-def _keeps_what_it_lends(self: Sharing, borrower: str, tenant: int, quotas: Quotas, wanted: float, now: float) -> Loan:
-    loan = _LOAN(self, borrower, tenant, quotas, wanted, now)
-    self._local.bucket(tenant, quotas, now).tokens += loan.tokens
-    return loan
+def _forgives_debt(self: Balance, router: str, operations: float, now: float) -> None:
+    _ADD_REPORT(self, router, min(operations, max(self.total.tokens, 0.0)), now)
 
 
-def _accepts_late_tokens(self: Sharing, lender: str, response: Response) -> None:
-    is_current = response.sent_at == self._sent_at and self._round
-    _RECEIVE(self, lender, response if is_current else replace(response, sent_at=self._clock()))
+def _expects_instant_reports(self: Balance, own: TokenBucket, routers: int, delay_s: float, now: float) -> None:
+    _UPDATE(self, own, routers, 0.0, now)
+
+
+def _keeps_silent_partners(self: Sharing, router: str, report: _Report) -> None:
+    _RECEIVE(self, router, report)
+    self._partners[router] = inf
 
 
 MUTANTS = (
+    Mutant("reports leave no debt", Promise.COUNTED, patch(Balance, "add_report", _forgives_debt), _SHARING),
+    Mutant("late reports throttle", Promise.COUNTED, patch(Balance, "update", _expects_instant_reports), _SHARING),
     Mutant(
-        "a lender keeps the tokens that it lends",
-        Promise.COUNTED,
-        patch(Sharing, "_loan", _keeps_what_it_lends),
-        _SHARING,
-    ),
-    Mutant(
-        "a borrower accepts late tokens", Promise.COUNTED, patch(Sharing, "_receive", _accepts_late_tokens), _SHARING
+        "a silent router stays a partner", Promise.COUNTED, patch(Sharing, "_receive", _keeps_silent_partners), _SHARING
     ),
 )

@@ -36,7 +36,7 @@ class Denied:
 
 
 class Later(enum.Enum):
-    """A placeholder for a decision that has to wait for a response from Redis or from other routers."""
+    """A placeholder for a decision that has to wait for a response from Redis."""
 
     LATER = enum.auto()
 
@@ -51,8 +51,8 @@ Decided = Callable[[Decision], None]
 class RateLimitStatus(Struct, frozen=True):
     """The values of the ``RateLimit`` header fields: ``limit`` operations per second on average, and ``burst`` at once.
 
-    The values describe the tenant's whole quota, without the shares of routers that can neither lend them nor use
-    Redis.
+    The values describe the tenant's whole quota, without the shares of routers that neither report to this one nor
+    share its Redis.
     """
 
     limit: float

@@ -32,19 +32,17 @@ _LANES: Final = 1 << 17
 
 class _Rates(Protocol):
     def ask(self, tenant: int, quotas: Quotas, operations: int) -> Decision | Later: ...
-    def wait(self, tenant: int, operations: int, decided: Decided) -> None: ...
     def charge(self, tenant: int, quotas: Quotas, operations: int) -> None: ...
     def rate_limit_status(self, tenant: int, quotas: Quotas) -> RateLimitStatus: ...
 
 
 class Lenders(Protocol):
-    """The other routers, which lend the parts of their shares that they do not use. ``sharing`` implements it."""
+    """The other routers, whose shares this router may use while they do not. ``sharing`` implements it."""
 
-    def borrow(self, tenant: int, quotas: Quotas, operations: int) -> Decision | Later: ...
-    def wait(self, tenant: int, operations: int, decided: Decided) -> None: ...
-    def overdrawn(self, tenant: int, quotas: Quotas) -> None: ...
+    def decide(self, tenant: int, quotas: Quotas, own: TokenBucket, operations: int, now: float) -> Decision: ...
+    def charge(self, tenant: int, own: TokenBucket, operations: int, now: float) -> None: ...
+    def tokens(self, tenant: int, own: TokenBucket, now: float) -> float: ...
     def in_flight_max(self, tenant: int, quotas: Quotas) -> int: ...
-    def rate_limit_status(self, tenant: int, quotas: Quotas, own: RateLimitStatus) -> RateLimitStatus: ...
 
 
 class SharedLimiter(Protocol):
@@ -162,11 +160,14 @@ class RateLimiter:
             self.charge(tenant, operations)
 
     def wait(self, tenant: int, operations: int, decided: Decided, lane: int = NO_GROUP) -> None:
-        """Wait for a deferred decision. ``decided`` is called once, when Redis or the other routers have responded
-        or timed out. The batch is in flight meanwhile, so that waiting batches cannot together exceed that limit."""
+        """Wait for a deferred decision. ``decided`` is called once, when Redis has responded or timed out.
+
+        The batch is in flight meanwhile, so that waiting batches cannot together exceed that limit.
+        """
+        assert self._shared is not None, "only Redis defers decisions"
         key = tenant * _LANES + lane
         self._in_flight[key] = self._in_flight.get(key, 0) + operations
-        self._rates.wait(tenant, operations, partial(self._decided, tenant, operations, lane, decided))
+        self._shared.wait(tenant, operations, partial(self._decided, tenant, operations, lane, decided))
 
     def _decided(self, tenant: int, operations: int, lane: int, decided: Decided, decision: Decision) -> None:
         self.ended(tenant, operations, 0.0, lane)
@@ -273,25 +274,22 @@ RATE_MIN: Final = 0.001
 """The rate that is used for a tenant whose rate is 0, so that Retry-After stays finite."""
 FORGET_EVERY_S: Final = 60.0
 """The interval at which full buckets are dropped. This loses nothing, because a new bucket starts full."""
-SLACK_S: Final = 0.25
-"""While routers exchange a tenant's tokens, each bucket also holds what it earns in this time. Otherwise a small bucket
-would overflow between two requests of a borrower."""
 
 
 class LocalLimiter:
-    """The rate limiter that works without Redis. Each live router earns an equal share of each tenant's rate, and
-    borrows from ``lenders`` if it needs more."""
+    """The rate limiter that works without Redis. Each live router has an equal share of each tenant's quota. The
+    buckets hold the shares of this router and of its partners, and ``lenders`` counts what the partners use."""
 
     def __init__(self, clock: Callable[[], float], routers: int = 1) -> None:
         self._clock = clock
         self.routers = routers
         """The number of live routers, including this one."""
         self.lenders: Lenders | None = None
-        self.widened: set[int] = set()
-        """The tenants whose buckets are larger by :data:`SLACK_S`."""
-        self.on_lent: Callable[[int, Quotas, int], None] = lambda tenant, quotas, tokens: None
-        """Receives the number of tokens that borrowers have used: those that this router has lent, and its part of
-        those that they have earned themselves."""
+        self.partners = 0
+        """The number of other routers that report their operations to this one."""
+        self.has_redis = False
+        self.bypass_redis: Callable[[bool], None] = lambda is_bypassed: None
+        """Receives whether a partner lacks Redis."""
         self.above_share: Callable[[], set[int]] = set
         """Returns the tenants that have more operations in flight than this router's equal share."""
         self._buckets: dict[int, TokenBucket] = {}
@@ -299,19 +297,25 @@ class LocalLimiter:
         """The quotas from which each tenant's bucket was sized."""
         self._forget_at = clock() + FORGET_EVERY_S
 
-    def follow(self, routers: int) -> None:
-        """Set the number of live routers, and resize all buckets to the new share."""
-        if routers != self.routers:
-            self.routers = routers
+    @property
+    def fraction(self) -> float:
+        """The part of each quota that this router and its partners have."""
+        return (self.partners + 1) / self.routers
+
+    def follow(self, routers: int, partners: int = 0) -> None:
+        """Set the numbers of live routers and of partners, and resize all buckets."""
+        before = self.fraction
+        self.routers, self.partners = routers, partners
+        if self.fraction != before:
             now = self._clock()
             for tenant, quotas in self._quotas.items():
-                self._buckets[tenant].resize(*self._share(tenant, quotas), now)
+                self._buckets[tenant].resize(*self._share(quotas), now)
 
     def bucket(self, tenant: int, quotas: Quotas, now: float) -> TokenBucket:
         """Return the tenant's bucket, after creating or resizing it to match ``quotas``."""
         if now >= self._forget_at:
             self._forget(now)
-        rate, burst = self._share(tenant, quotas)
+        rate, burst = self._share(quotas)
         bucket = self._buckets.get(tenant)
         if bucket is None:
             bucket = self._buckets[tenant] = TokenBucket(rate, burst, now)
@@ -320,15 +324,10 @@ class LocalLimiter:
         self._quotas[tenant] = quotas
         return bucket
 
-    def _share(self, tenant: int, quotas: Quotas) -> tuple[float, float]:
-        """Return this router's share of the rate and of the burst."""
-        rate, burst = max(quotas.rate / self.routers, RATE_MIN), max(quotas.burst / self.routers, 1.0)
-        return rate, burst + rate * SLACK_S if tenant in self.widened else burst
-
-    def note_taken(self, tenant: int, tokens: int) -> None:
-        """Count tokens from Redis as used at this router, so that it does not lend what its own clients need."""
-        if tenant in self._buckets:
-            self._buckets[tenant].taken += tokens
+    def _share(self, quotas: Quotas) -> tuple[float, float]:
+        """Return the rate and the burst of this router and its partners."""
+        shares = self.partners + 1
+        return max(quotas.rate * shares / self.routers, RATE_MIN), max(quotas.burst * shares / self.routers, 1.0)
 
     def used(self) -> list[tuple[int, Quotas]]:
         """Return the tenants whose buckets may not be full, with their quotas."""
@@ -339,41 +338,40 @@ class LocalLimiter:
         for tenant in [tenant for tenant, bucket in self._buckets.items() if bucket.full_after_s(now) <= 0.0]:
             del self._buckets[tenant], self._quotas[tenant]
 
-    def _current(self, tenant: int, quotas: Quotas, now: float) -> TokenBucket:
+    def current(self, tenant: int, quotas: Quotas, now: float) -> TokenBucket:
+        """Return the tenant's bucket like :meth:`bucket`, but without refilling it."""
         is_known = self._quotas.get(tenant) is quotas and now < self._forget_at
         return self._buckets[tenant] if is_known else self.bucket(tenant, quotas, now)
 
-    def ask(self, tenant: int, quotas: Quotas, operations: int) -> Decision | Later:
+    def ask(self, tenant: int, quotas: Quotas, operations: int) -> Decision:
         now = self._clock()
-        bucket = self._current(tenant, quotas, now)
+        bucket = self.current(tenant, quotas, now)
+        if self.partners and self.lenders is not None:
+            return self.lenders.decide(tenant, quotas, bucket, operations, now)
         if bucket.take(operations, now):
             return None
-        if self.lenders is not None and self.routers > 1:
-            return self.lenders.borrow(tenant, quotas, operations)
         return Denied(RATE, quotas.rate, bucket.book_retry_after_s(operations, now))
-
-    def wait(self, tenant: int, operations: int, decided: Decided) -> None:
-        assert self.lenders is not None, "only a router that borrows defers decisions"
-        self.lenders.wait(tenant, operations, decided)
 
     def charge(self, tenant: int, quotas: Quotas, operations: int) -> None:
         now = self._clock()
-        bucket = self._current(tenant, quotas, now)
+        bucket = self.current(tenant, quotas, now)
+        if self.partners and self.lenders is not None:
+            self.lenders.charge(tenant, bucket, operations, now)
         bucket.charge(operations, now)
-        if bucket.tokens < 0 and self.lenders is not None:
-            self.lenders.overdrawn(tenant, quotas)
 
-    def share_status(self, tenant: int, quotas: Quotas) -> RateLimitStatus:
-        """Return the rate limit status for this router's equal share of the tenant's quota."""
+    def tokens(self, tenant: int, quotas: Quotas) -> float:
+        """Return the tokens that the tenant has left at this router and its partners. A debt is negative."""
         now = self._clock()
         bucket = self.bucket(tenant, quotas, now)
-        reset_s = bucket.full_after_s(now)
-        return RateLimitStatus(quotas.rate / self.routers, int(bucket.burst), max(int(bucket.tokens), 0), reset_s)
+        if self.partners and self.lenders is not None:
+            return min(bucket.tokens, self.lenders.tokens(tenant, bucket, now))
+        return bucket.tokens
 
     def rate_limit_status(self, tenant: int, quotas: Quotas) -> RateLimitStatus:
         """Return the rate limit status for as much of the tenant's quota as this router can admit."""
-        own = self.share_status(tenant, quotas)
-        return own if self.lenders is None else self.lenders.rate_limit_status(tenant, quotas, own)
+        tokens = self.tokens(tenant, quotas)
+        rate, burst = self._share(quotas)
+        return RateLimitStatus(rate if quotas.rate else 0.0, int(burst), max(int(tokens), 0), (burst - tokens) / rate)
 
 
 BOOKED_S_MAX: Final = 5.0
@@ -396,14 +394,12 @@ class TokenBucket:
     ``rate`` is positive, ``burst`` is at least 1, and ``tokens`` never exceeds ``burst``.
     """
 
-    __slots__ = ("_at", "_booked_until", "burst", "rate", "taken", "tokens")
+    __slots__ = ("_at", "_booked_until", "burst", "rate", "tokens")
 
     def __init__(self, rate: float, burst: float, now: float) -> None:
         self.rate = rate
         self.burst = burst
         self.tokens = burst
-        self.taken = 0
-        """The number of operations that have been admitted or charged."""
         self._at = now
         self._booked_until = now
 
@@ -430,23 +426,24 @@ class TokenBucket:
         if self.tokens < _WHOLE:
             return False
         self.tokens -= operations
-        self.taken += operations
         return True
 
     def charge(self, operations: int, now: float) -> None:
         """Take tokens for operations that are never rejected. The bucket may be overdrawn, but by at most one burst."""
         self.refill(now)
         self.tokens = max(self.tokens - operations, min(self.tokens, -self.burst))
-        self.taken += operations
 
-    def book_retry_after_s(self, operations: int, now: float, borrowed_per_s: float = 0.0) -> float:
+    def book_retry_after_s(self, operations: int, now: float) -> float:
         """Reserve future tokens for rejected operations, and return the seconds until a retry would be admitted.
 
         The estimate assumes that all operations rejected earlier are retried on time.
         """
+        return self.book(operations, now, 0.0, self.rate)
+
+    def book(self, operations: int, now: float, wait_s: float, rate: float) -> float:
+        """Reserve like :meth:`book_retry_after_s`, under a second limit that admits ``rate`` after ``wait_s``."""
         self.refill(now)
-        rate = self.rate + borrowed_per_s
-        free_at = now + max(1.0 - self.tokens, 0.0) / rate
+        free_at = now + max((1.0 - self.tokens) / self.rate, wait_s)
         booked = max(self._booked_until, free_at)
         self._booked_until = min(booked + operations / rate, free_at + BOOKED_S_MAX)
         return booked - now

@@ -13,7 +13,7 @@ from redis.exceptions import AuthenticationError, RedisError, ResponseError, Try
 
 from holdfast.protocol.tenants import Quotas
 
-from .decision import LATER, Decided, Decision, Later, RateLimitStatus
+from .decision import Decided, Decision, Later, RateLimitStatus
 from .limiter import LocalLimiter
 from .rate_tokens import Granted, RateTokenCache, Row
 from .redis_script import RedisScript
@@ -22,6 +22,9 @@ ANSWER_S_MAX: Final = 0.1
 """The maximum time for which a batch waits for Redis before the local limiter decides instead."""
 ANSWER_S_MIN: Final = 0.02
 """The minimum timeout of a Redis call, even if a batch was already waiting before the call."""
+PROBE_PART: Final = 0.4
+"""The part of :data:`ANSWER_S_MAX` within which Redis must respond before a router uses it. A batch may wait for two
+calls, so a more distant Redis would delay batches and then time out, again and again."""
 TELL_EVERY_S: Final = 0.05
 """The interval at which non-urgent usage is reported to Redis."""
 PROBE_EVERY_S: Final = 1.0
@@ -54,13 +57,22 @@ class RedisBuckets:
         self._tokens = RateTokenCache(clock, self._estimate, self._learned, self._wake_up)
         self._wake = asyncio.Event()
         self._task: asyncio.Task[None] | None = None
-        self.shared = False
-        """Whether admission decisions are currently based on Redis rather than on the local limiter."""
+        self._is_bypassed = False
+        """Whether a partner lacks Redis. All routers then decide locally, so that they count each other's use."""
         self.fallbacks = 0
         self._logged: set[str] = set()
         """The kinds of failure that have been logged since Redis last worked."""
         self.calls = 0
-        local.on_lent = self._lent
+        local.bypass_redis = self._bypass
+
+    @property
+    def shared(self) -> bool:
+        """Whether Redis responds to this router in time."""
+        return self._local.has_redis
+
+    @property
+    def _decides(self) -> bool:
+        return self._local.has_redis and not self._is_bypassed
 
     def start(self) -> None:
         self._task = asyncio.create_task(self._run(), name="redis")
@@ -75,21 +87,21 @@ class RedisBuckets:
     # Admission.
 
     def ask(self, tenant: int, quotas: Quotas, operations: int) -> Decision | Later:
-        return (self._tokens if self.shared else self._local).ask(tenant, quotas, operations)
+        return (self._tokens if self._decides else self._local).ask(tenant, quotas, operations)
 
     def wait(self, tenant: int, operations: int, decided: Decided) -> None:
         """Wait for the decision on a batch after :meth:`ask` has returned :data:`LATER`."""
-        (self._tokens if self.shared else self._local).wait(tenant, operations, decided)
+        self._tokens.wait(tenant, operations, decided)
 
     def charge(self, tenant: int, quotas: Quotas, operations: int) -> None:
-        (self._tokens if self.shared else self._local).charge(tenant, quotas, operations)
+        (self._tokens if self._decides else self._local).charge(tenant, quotas, operations)
 
     def rate_limit_status(self, tenant: int, quotas: Quotas) -> RateLimitStatus:
-        if not self.shared:
-            return self._local.rate_limit_status(tenant, quotas)
-        status = self._local.share_status(tenant, quotas)
-        remaining = min(status.remaining * self._local.routers + max(self._tokens.cached(tenant), 0), quotas.burst)
-        return RateLimitStatus(quotas.rate, quotas.burst, remaining, status.reset_s)
+        status = self._local.rate_limit_status(tenant, quotas)
+        if not self._decides:
+            return status
+        remaining = int(status.remaining / self._local.fraction) + max(self._tokens.cached(tenant), 0)
+        return RateLimitStatus(quotas.rate, quotas.burst, min(remaining, quotas.burst), status.reset_s)
 
     def status(self) -> dict[str, object]:
         return {
@@ -98,22 +110,15 @@ class RedisBuckets:
             "redis_fallbacks": self.fallbacks,
         }
 
-    # The local limiter mirrors an equal share of each Redis bucket, so that it can take over during an outage.
+    # The local limiter mirrors its part of each Redis bucket, so that it can take over during an outage.
 
     def _estimate(self, tenant: int, quotas: Quotas) -> float:
-        now = self._clock()
-        bucket = self._local.bucket(tenant, quotas, now)
-        bucket.refill(now)
-        return min(bucket.tokens * self._local.routers, float(quotas.burst))
+        return min(self._local.tokens(tenant, quotas) / self._local.fraction, float(quotas.burst))
 
     def _learned(self, tenant: int, quotas: Quotas, tokens: float) -> None:
-        now = self._clock()
-        self._local.bucket(tenant, quotas, now).set(tokens / self._local.routers, now)
-
-    def _lent(self, tenant: int, quotas: Quotas, tokens: int) -> None:
-        """Take the tokens that a router without Redis has used out of the shared bucket."""
-        if self.shared:
-            self._tokens.charge(tenant, quotas, tokens)
+        if self._decides:
+            now = self._clock()
+            self._local.bucket(tenant, quotas, now).set(tokens * self._local.fraction, now)
 
     # Redis calls.
 
@@ -133,7 +138,7 @@ class RedisBuckets:
         """Connect to Redis and exchange tokens with it until a call fails."""
         async with asyncio.timeout(CONNECT_S_MAX):
             await self._call([_PROBE])
-        async with asyncio.timeout(ANSWER_S_MAX):
+        async with asyncio.timeout(PROBE_PART * ANSWER_S_MAX):
             await self._call([_PROBE])
         self._share()
         tell_at = self._clock()
@@ -150,8 +155,6 @@ class RedisBuckets:
                 async with asyncio.timeout(max(ANSWER_S_MAX - waited_s, ANSWER_S_MIN)):
                     answers = await self._call(some)
                 self._tokens.answered(some, answers)
-                for row, granted in zip(some, answers, strict=True):
-                    self._local.note_taken(row.tenant, granted.tokens)
 
     async def _pause(self, tell_at: float) -> None:
         """Wait until a tenant urgently needs a Redis call, or until the next regular report is due."""
@@ -189,9 +192,20 @@ class RedisBuckets:
 
     # Switching between Redis and the local limiter.
 
+    def _bypass(self, is_bypassed: bool) -> None:
+        if is_bypassed != self._is_bypassed:
+            self._is_bypassed = is_bypassed
+            self._resume()
+
+    def _resume(self) -> None:
+        """Limit the shared buckets to what the local ones have left, if Redis decides from now on."""
+        if self._decides:
+            used = self._local.used()
+            self._tokens.reopen([(tenant, quotas, self._estimate(tenant, quotas)) for tenant, quotas in used])
+
     def _share(self) -> None:
-        self.shared = True
-        self._tokens.reopen([(tenant, quotas, self._estimate(tenant, quotas)) for tenant, quotas in self._local.used()])
+        self._local.has_redis = True
+        self._resume()
         log.info("rates are shared with all routers through Redis", extra={"redis": self._script.address})
 
     def _fall_back(self, error: Exception) -> None:
@@ -202,17 +216,14 @@ class RedisBuckets:
         if trouble not in self._logged:
             # Log each cause once, so that a second cause still appears after the first is fixed.
             self._logged.add(trouble)
+            limit_s = ANSWER_S_MAX if self.shared else PROBE_PART * ANSWER_S_MAX
             log.warning(
                 f"Redis {trouble}: until it does, this router shares rates through the nodes",
-                extra={"redis": self._script.address, "why": str(error) or f"no response within {ANSWER_S_MAX:g} s"},
+                extra={"redis": self._script.address, "why": str(error) or f"no response within {limit_s:g} s"},
             )
         self._decide_locally()
 
     def _decide_locally(self) -> None:
-        self.shared = False
+        self._local.has_redis = False
         for tenant, quotas, operations, decided in self._tokens.close():
-            decision = self._local.ask(tenant, quotas, operations)
-            if decision is LATER:
-                self._local.wait(tenant, operations, decided)
-            else:
-                decided(decision)
+            decided(self._local.ask(tenant, quotas, operations))

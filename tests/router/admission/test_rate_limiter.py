@@ -147,6 +147,13 @@ class Slow:
         return {}
 
 
+def test_batches_that_wait_for_redis_count_as_in_flight() -> None:
+    limiter = RateLimiter({1: msgspec.structs.replace(quotas(100, 200), in_flight=10)}, LocalLimiter(Clock()), Slow())
+    assert limiter.ask(1, 10) is LATER
+    limiter.wait(1, 10, lambda decision: None)
+    assert limiter.ask(1, 1).quota == IN_FLIGHT
+
+
 @pytest.mark.parametrize("answer_first", [True, False])
 async def test_task_cancelled_while_waiting_for_redis_leaves_nothing_in_flight(
     monkeypatch: pytest.MonkeyPatch, answer_first: bool

@@ -27,6 +27,7 @@ from holdfast_router.admission.redis_buckets import ANSWER_S_MAX, RedisBuckets
 from tests.router.admission.bucket_model import Server
 from tests.router.admission.clock import Clock
 from tests.router.admission.quotas import quotas
+from tests.support.polling import until
 from tests.support.redis_server import RedisServer, needs_redis
 
 pytestmark = needs_redis
@@ -100,10 +101,32 @@ async def test_routers_share_one_bucket_per_tenant(server: RedisServer) -> None:
         assert await ask(two, 1) is None
 
 
-async def test_tokens_from_redis_count_as_the_use_that_a_lender_keeps(server: RedisServer) -> None:
+async def test_redis_is_bypassed_while_a_partner_lacks_it_and_grants_no_second_burst(server: RedisServer) -> None:
+    slow = quotas(1, 3000)
     async with routers_of(server) as (router,):
-        assert await ask(router, 50) is None
-        assert router._local.bucket(1, LIMIT, time.monotonic()).taken >= 50
+        assert await ask(router, 1, given=slow) is None
+        router._local.bypass_redis(True)
+        assert router.ask(1, slow, 2000) is None
+        router._local.bypass_redis(False)
+        with Redis.from_url(server.url) as client:
+            await until(lambda: float(client.hget("holdfast:{cluster}:rate:1", "tokens") or "inf") < 100)
+
+
+async def test_distant_redis_delays_no_batch(server: RedisServer, monkeypatch: pytest.MonkeyPatch) -> None:
+    router = buckets_of(server)
+    run = router._script.run
+
+    async def run_far_away(keys: list[str], arguments: list[float]) -> object:
+        await asyncio.sleep(0.7 * ANSWER_S_MAX)
+        return await run(keys, arguments)
+
+    monkeypatch.setattr(router._script, "run", run_far_away)
+    router.start()
+    try:
+        await until(lambda: router.shared or router.fallbacks)
+        assert router.ask(1, LIMIT, 1) is None
+    finally:
+        await router.close()
 
 
 async def test_status_reports_the_whole_quota_with_redis_and_the_local_share_without_it(server: RedisServer) -> None:

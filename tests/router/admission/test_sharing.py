@@ -10,9 +10,9 @@ import pytest
 
 from holdfast.protocol.frames import encode
 from holdfast.protocol.relay import RouterRecord
-from holdfast_router.admission.decision import IN_FLIGHT, LATER
-from holdfast_router.admission.limiter import SLACK_S, LocalLimiter, RateLimiter
-from holdfast_router.admission.sharing import LOAN_S, Sharing
+from holdfast_router.admission.decision import IN_FLIGHT
+from holdfast_router.admission.limiter import LocalLimiter, RateLimiter
+from holdfast_router.admission.sharing import ENTRIES_PER_S, REPORT, REQUEST, RESPONSE, SILENCE_S, Request, Sharing
 from tests.router.admission.quotas import quotas
 
 
@@ -28,13 +28,13 @@ class Router:
     """A router's limiter, together with the stand-in for its ``Peers``."""
 
     def __init__(self, world, is_peer):
-        self.world, self.listeners, self.is_cut_off = world, {}, False
+        self.world, self.listeners, self.side = world, {}, 0
         self.me = RouterRecord(str(next(world.numbers)), "host", is_peer=is_peer)
         self.local = LocalLimiter(world.clock)
         self.limiter = RateLimiter(world.quotas, self.local)
         self.changed = lambda: self.local.follow(len(world.routers))
         if is_peer:
-            Sharing(world.quotas, self.local, self, world.clock, world.later)
+            self.sharing = Sharing(world.quotas, self.local, self, world.clock, world.later)
 
     def others(self):
         return [each.me for each in self.world.routers if each is not self]
@@ -48,38 +48,32 @@ class Router:
     def publish(self, notice, content, *, to=""):
         world, received = self.world, notice.decode(encode(content))
         for other in world.routers:
-            if other is not self and other.me.is_peer and to in ("", other.me.identity):
+            if other is not self and notice.name in other.listeners and to in ("", other.me.identity):
                 world.messages += 1
-                if world.random.random() >= world.loss and not (self.is_cut_off or other.is_cut_off):
+                world.entries += len(content.used) if notice is REPORT else 0
+                if world.random.random() >= world.loss and self.side == other.side:
                     listener = other.listeners[notice.name]
                     world.later(world.delay(), lambda listener=listener: listener(self.me.identity, received))
 
-    def send(self, operations, then, tenant=1):
-        def decided(decision):
-            self.world.undecided -= 1
-            if decision is None:
-                self.limiter.ended(tenant, operations, 0.0)
-                self.world.admitted.append((self.world.now, operations, self))
-            then(decision)
-
-        self.world.undecided += 1
+    def send(self, operations=1, tenant=1):
         decision = self.limiter.ask(tenant, operations)
-        if decision is LATER:
-            self.limiter.wait(tenant, operations, decided)
-        else:
-            decided(decision)
+        if decision is None:
+            self.limiter.ended(tenant, operations, 0.0)
+            self.world.admitted.append((self.world.now, operations, self))
+        return decision
 
 
 class World:
-    def __init__(self, routers, rate, burst, *, old=0, seed=0, in_flight=1_000_000):
+    def __init__(self, routers, rate, burst, *, old=0, seed=0, delay_s=0.001, in_flight=1_000_000):
         given = msgspec.structs.replace(quotas(rate, burst), in_flight=in_flight)
         self.quotas = dict.fromkeys(range(1, 10_001), given)
-        self.now, self.loss, self.messages, self.undecided = 0.0, 0.0, 0, 0
+        self.now, self.loss, self.messages, self.entries = 0.0, 0.0, 0, 0
         self.random, self.numbers, self.timers = Random(seed), itertools.count(), []
-        self.delay = lambda: 0.001
+        self.delay = lambda: delay_s
         self.routers, self.admitted = [], []
         for index in range(routers):
             self.start(is_peer=index < routers - old)
+        self.run(1.5)
 
     def clock(self):
         return self.now
@@ -102,20 +96,26 @@ class World:
             each.changed()
 
     def kill(self, index):
-        self.routers.pop(index).is_cut_off = True
+        self.routers.pop(index).side = 1
         for each in self.routers:
             each.changed()
 
     def client(self, choose, operations=1, every_s=0.001):
         """Start a client that sends one batch at a time to the router ``choose()``, and obeys Retry-After."""
 
-        def then(decision):
+        def send():
+            decision = choose().send(operations)
             self.later(decision.retry_after_ms / 1000 if decision else every_s, send)
 
-        def send():
-            choose().send(operations, then)
-
         send()
+
+    def offer(self, choose, rate, seconds):
+        """Send operations at a steady rate without retrying them, and return the number of rejections."""
+        rejected = 0
+        for _ in range(round(rate * seconds)):
+            rejected += choose().send() is not None
+            self.run(1 / rate)
+        return rejected
 
     def rate(self, seconds, router=None):
         self.admitted.clear()
@@ -148,25 +148,72 @@ def test_clients_get_the_whole_rate_at_any_routers(routers, rate, burst, batch, 
     for router in world.routers[: {"one": 1, "two": 2, "all": routers}[busy]]:
         world.client(lambda router=router: router, batch)
     world.run(2)
-    assert world.rate(3 if rate > 100 else 12) == pytest.approx(rate, rel=0.1)
+    assert world.rate(3 if rate > 100 else max(12, 40 / rate)) == pytest.approx(rate, rel=0.1)
 
 
-@pytest.mark.parametrize("at_once", [False, True])
+@pytest.mark.parametrize("load", ["one", "even", "skewed", "moving"])
+@pytest.mark.parametrize(("routers", "rate", "burst"), [(3, 20, 20), (3, 1, 1), (2, 100, 1), (10, 20, 2)])
+def test_tenant_below_its_rate_is_never_rejected_by_distant_routers(routers, rate, burst, load):
+    world, turns = World(routers, rate, burst), itertools.count()
+    world.delay = lambda: world.random.uniform(0.05, 0.2)
+    choose = {
+        "one": lambda: 0,
+        "even": lambda: next(turns),
+        "skewed": lambda: int(world.random.expovariate(1.5)),
+        "moving": lambda: int(world.now / 2.5),
+    }[load]
+    assert world.offer(lambda: world.routers[choose() % routers], 0.98 * rate, 10) == 0
+
+
+def test_tenant_below_its_rate_is_never_rejected_while_routers_fail_and_start():
+    world = World(2, 50, 2, delay_s=0.2)
+    survivor, failing = world.routers
+    survivor.sharing.follow(2)
+    assert world.offer(lambda: failing, 45, 3) == 0
+    failing.side = 1
+    assert world.offer(lambda: survivor, 45, 4) == 0, "the nodes still list the failed router"
+    world.kill(1)
+    assert world.offer(lambda: survivor, 45, 1) == 0, "the meta group's leader still counts it"
+    survivor.sharing.follow(1)
+    world.start()
+    assert world.offer(lambda: world.random.choice(world.routers), 45, 8) == 0
+
+
 @pytest.mark.parametrize(("routers", "burst"), [(3, 200), (10, 10), (10, 2)])
-def test_one_router_admits_the_whole_burst_and_no_more(routers, burst, at_once):
-    world, decisions = World(routers, 1, burst), []
-    router = world.routers[0]
-
-    def then(decision):
-        decisions.append(decision)
-        if not at_once and decision is None:
-            router.send(1, then)
-
-    for _ in range(burst + 5 if at_once else 1):
-        router.send(1, then)
-    world.run(1)
-    assert burst <= decisions.count(None) <= burst + 1
+def test_one_router_admits_the_whole_burst_and_no_router_admits_more(routers, burst):
+    world = World(routers, 1, burst, delay_s=0.2)
+    decisions = [world.routers[0].send() for _ in range(burst + 5)]
+    assert decisions.count(None) == burst
     assert decisions[-1].limit == 1
+    world.run(0.3)
+    assert None not in [each.send() for each in world.routers]
+
+
+@pytest.mark.parametrize(("routers", "busy"), [(3, 3), (8, 4)])
+def test_distant_routers_repay_simultaneous_bursts_and_then_admit_the_rate_evenly(routers, busy):
+    world = World(routers, 40, 40, delay_s=0.2)
+    for router in world.routers[:busy]:
+        assert router.send(40) is None
+    turns = itertools.cycle(world.routers[:busy])
+    world.offer(lambda: next(turns), 160, 15)
+    assert sum(count for _, count, _ in world.admitted) == pytest.approx(40 + 15 * 40, abs=20)
+    for _ in range(4):
+        assert 160 - world.offer(lambda: next(turns), 160, 1) == pytest.approx(40, rel=0.35)
+
+
+@pytest.mark.parametrize("has_rival", [False, True])
+def test_operations_that_are_retried_after_the_given_delay_are_admitted(has_rival):
+    world, retried = World(3, 20, 20, delay_s=0.1), []
+    router, rival, _ = world.routers
+    if has_rival:
+        world.client(lambda: rival)
+        world.offer(lambda: router, 5, 5)
+    for _ in range(30):
+        if denied := router.send():
+            world.later(denied.retry_after_ms / 1000, lambda: retried.append(router.send()))
+    world.run(6)
+    assert len(retried) >= 10
+    assert not any(retried)
 
 
 @pytest.mark.parametrize("stay_s", [0.01, 0.3, 1.0])
@@ -187,18 +234,18 @@ def test_light_client_is_not_throttled_by_a_heavy_client_at_another_router():
     assert world.rate(5, heavy) == pytest.approx(80, rel=0.05)
 
 
-def test_rate_follows_routers_that_die_start_or_cannot_lend():
+def test_rate_follows_routers_that_die_start_or_cannot_report():
     world = World(4, 120, 12, old=1)
     world.client(lambda: world.routers[0])
 
     def settled():
-        world.run(1)
+        world.run(SILENCE_S + 2)
         return pytest.approx(world.rate(3), rel=0.07)
 
     assert settled() == 90, "a router of 0.4.0 keeps its share"
     world.kill(3)
     assert settled() == 120
-    world.routers[2].is_cut_off = True
+    world.routers[2].side = 1
     assert settled() == 80, "a silent router keeps its share until the nodes drop it"
     world.kill(2)
     world.start()
@@ -207,74 +254,89 @@ def test_rate_follows_routers_that_die_start_or_cannot_lend():
     assert settled() == 40
 
 
+def test_sides_of_a_partition_divide_the_rate():
+    world = World(5, 50, 10, old=1)
+    for index, router in enumerate(world.routers):
+        router.side = index == 0
+        world.client(lambda router=router: router)
+    world.run(SILENCE_S + 2)
+    assert world.rate(10) == pytest.approx(50, rel=0.05)
+
+
 @pytest.mark.parametrize("seed", range(12))
-def test_routers_stay_within_the_bound_whatever_happens_to_messages(seed):
+def test_routers_stay_within_the_documented_bound(seed):
     random = Random(seed)
-    routers, rate, burst = random.choice([2, 3, 10]), random.choice([10, 100]), random.choice([1, 20, 200])
-    world = World(routers, rate, burst, old=seed % 2, seed=seed)
-    for _ in range(25):
-        world.loss, longest_s = random.choice([0, 0, 0.3]), random.choice([0.002, 0.002, 0.2, 8])
-        world.delay = lambda longest_s=longest_s: random.uniform(0, longest_s)
-        for router in random.sample(world.routers, random.choice([1, 1, routers])):
-            for _ in range(random.choice([1, (burst + rate) // 3])):
-                router.send(1, lambda decision: None)
-        world.run(random.choice([0.03, 0.3, 3]))
-    world.run(0.3)
-    assert world.undecided == 0
-    assert world.largest_excess(rate) <= max(burst, routers) + rate * (SLACK_S + LOAN_S)
+    routers, rate, burst = random.choice([2, 3, 6]), random.choice([5, 30]), random.choice([1, 20, 60])
+    world, longest_s = World(routers, rate, burst, old=seed % 2, seed=seed), random.choice([0.002, 0.2, 0.8])
+    world.delay = lambda: random.uniform(0, longest_s)
+    for _ in range(60):
+        for router in random.sample(world.routers, random.choice([1, 2, routers])):
+            while router.send() is None:
+                pass
+        world.run(random.choice([0.03, 0.3, 1]))
+    unseen = (routers - 1) * (burst + rate * (longest_s + 0.01 * routers))
+    assert world.largest_excess(rate) <= burst + routers + 1.6 * rate + unseen
 
 
-@pytest.mark.parametrize(("delay_s", "arrive"), [(0.1, True), (0.2, False)])
-def test_tokens_that_arrive_late_are_discarded(delay_s, arrive):
-    world = World(2, 1, 100)
-    router = world.routers[0]
-    world.delay = lambda: delay_s
-    for _ in range(51):
-        router.send(1, lambda decision: None)
-    world.run(1)
-    assert (router.local.share_status(1, world.quotas[1]).remaining > 40) is arrive
+def test_priority_operations_count_at_other_routers_but_leave_a_debt_of_one_burst():
+    world = World(2, 100, 100)
+    for _ in range(50):
+        world.routers[0].limiter.charge(1, 100)
+        world.run(0.1)
+    assert world.routers[1].limiter.rate_limit_status(1).reset_s == pytest.approx(2, abs=0.15)
 
 
-def test_router_borrows_to_pay_for_priority_operations():
-    world = World(2, 100, 10)
-    renewing, acquiring = world.routers
-
-    def renew():
-        renewing.limiter.charge(1, 4)
-        world.later(0.05, renew)
-
-    renew()
-    world.client(lambda: acquiring, every_s=0.05)
-    world.run(2)
-    assert renewing.local.bucket(1, world.quotas[1], world.now).tokens > -5
-
-
-def test_tenants_within_their_share_cause_no_messages_and_busy_ones_leave_no_timers():
-    world = World(3, 10, 30)
-    for tenant in world.quotas:
-        world.routers[tenant % 3].send(1, lambda decision: None, tenant)
-    assert (world.messages, world.timers) == (0, [])
-    for tenant, _ in itertools.product(range(1, 101), range(12)):
-        world.routers[0].send(1, lambda decision: None, tenant)
+def test_reports_cover_only_active_tenants_and_idle_ones_leave_no_state():
+    world = World(3, 100, 200)
+    world.messages = 0
+    for tenant in range(1, 101):
+        world.routers[0].send(1, tenant)
     world.run(5)
-    assert world.messages == 4, "one request and one response per lender cover all tenants"
-    assert not world.timers
-    assert not any(each.local.widened for each in world.routers)
+    assert (world.messages, world.entries) == (5 * 3 * 2, 100 * 2)
+    assert not any(each.sharing._balances for each in world.routers)
 
 
-def test_lenders_report_all_that_a_borrower_uses_so_that_redis_can_be_charged():
-    world, reported = World(3, 90, 9), []
-    for lender in world.routers[1:]:
-        lender.local.on_lent = lambda tenant, quotas, tokens: reported.append(tokens)
-    world.client(lambda: world.routers[0])
-    assert world.rate(5) == pytest.approx(sum(reported) / 5, rel=0.05)
+def test_reports_are_bounded_and_begin_with_the_heaviest_tenant():
+    world = World(50, 1, 1000)
+    sender, receiver, *others = world.routers
+    for each in others:
+        each.listeners.clear()
+    for tenant in world.quotas:
+        sender.send(900 if tenant == 5000 else 1, tenant)
+    world.run(0.3)
+    assert world.entries == ENTRIES_PER_S // 49
+    assert receiver.limiter.rate_limit_status(5000).remaining == 100
 
 
-def test_rate_limit_status_describes_the_whole_quota():
+def test_router_of_0_5_0_keeps_its_share_and_gets_spare_tokens():
+    world, loans = World(2, 2, 200, old=1), []
+    new, old = world.routers
+    old.listen(RESPONSE, lambda _, response: loans.append(response.loans[1].tokens))
+    old.publish(REQUEST, Request(world.now, {1: 60.0}))
+    world.run(0.1)
+    assert loans == [60]
+    assert [new.send() for _ in range(100)].count(None) == 40
+
+
+def test_redis_is_bypassed_only_while_a_partner_lacks_it():
+    world, bypassed = World(2, 10, 10), []
+    one, two = (each.local for each in world.routers)
+    one.bypass_redis = bypassed.append
+    for two.has_redis in (True, False, True, False):
+        world.run(1)
+        assert bypassed[-1] is not two.has_redis
+    world.kill(1)
+    world.run(SILENCE_S + 1)
+    assert not bypassed[-1]
+
+
+def test_rate_limit_status_describes_the_whole_quota_at_every_router():
     world = World(3, 30, 60)
-    world.routers[0].send(5, lambda decision: None)
-    status = world.routers[0].limiter.rate_limit_status(1)
-    assert (status.limit, status.burst, status.remaining) == (30, 60, 55)
+    world.routers[0].send(5)
+    world.run(0.01)
+    for router in world.routers:
+        status = router.limiter.rate_limit_status(1)
+        assert (status.limit, status.burst, status.remaining) == (30, 60, 55)
 
 
 def test_routers_that_need_more_operations_in_flight_divide_the_quota():
@@ -304,16 +366,4 @@ def test_operations_that_stay_in_flight_keep_limiting_the_other_routers():
     for router, operations in zip(world.routers, admitted, strict=True):
         router.limiter.ended(1, operations, 0.0)
     world.run(3)
-    assert not world.timers
-
-
-def test_batches_that_wait_for_tokens_count_as_in_flight():
-    world, decisions = World(10, 1, 100, in_flight=30), []
-    limiter = world.routers[0].limiter
-    for _ in range(100):
-        if (decision := limiter.ask(1, 1)) is LATER:
-            limiter.wait(1, 1, decisions.append)
-        else:
-            decisions.append(decision)
-    world.run(1)
-    assert decisions.count(None) == limiter.status()["under_way"] == 30
+    assert len(world.timers) == 3, "only the regular reports remain"

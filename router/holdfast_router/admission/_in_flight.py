@@ -1,0 +1,78 @@
+"""Divides each tenant's operations in flight among the routers that need more than an equal share of them."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from math import inf
+from typing import Final
+
+from holdfast.protocol.tenants import Quotas
+
+from ..peers import Notice, Peers
+from .limiter import LocalLimiter
+
+CLAIM_S: Final = 1.0
+"""The time after its arrival for which a claim is valid. A router repeats its claim after half of this time."""
+CLAIM: Final = Notice("rates.in_flight", int)
+"""The sender needs more than its equal share of this tenant's operations in flight."""
+
+
+class InFlightClaims:
+    """Sends this router's claims, and counts those of the others."""
+
+    def __init__(
+        self,
+        local: LocalLimiter,
+        peers: Peers,
+        clock: Callable[[], float],
+        later: Callable[[float, Callable[[], None]], asyncio.TimerHandle],
+    ) -> None:
+        self._local = local
+        self._peers = peers
+        self._clock = clock
+        self._later = later
+        self.receivers = 0
+        """The number of other routers that take part."""
+        self._timer: asyncio.TimerHandle | None = None
+        self._claims: dict[int, dict[str, float]] = {}
+        """The time of each router's last claim, including this router's, by tenant."""
+        peers.listen(CLAIM, self._record)
+
+    def claim(self, tenant: int, quotas: Quotas) -> int:
+        """Claim more than the equal share of a tenant's operations in flight, and return this router's limit.
+
+        The routers that claim more divide the quota equally, except for the shares of routers that cannot take part.
+        """
+        if not self.receivers:
+            return 0
+        now = self._clock()
+        if now - self._claims.get(tenant, {}).get(self._peers.me.identity, -inf) >= CLAIM_S / 2:
+            self._send(tenant)
+        claimants = sum(now - at < CLAIM_S for at in self._claims[tenant].values())
+        return quotas.in_flight * (self.receivers + 1) // (self._local.routers * claimants)
+
+    def close(self) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+
+    def _send(self, tenant: int) -> None:
+        self._record(self._peers.me.identity, tenant)
+        self._peers.publish(CLAIM, tenant)
+
+    def _record(self, router: str, tenant: int) -> None:
+        self._claims.setdefault(tenant, {})[router] = self._clock()
+        if self._timer is None:
+            self._timer = self._later(CLAIM_S / 2, self._sweep)
+
+    def _sweep(self) -> None:
+        now = self._clock()
+        # Operations for a slow group stay in flight for longer than a claim is valid.
+        for tenant in self._local.above_share() & self._claims.keys():
+            self._send(tenant)
+        self._claims = {
+            tenant: valid
+            for tenant, claims in self._claims.items()
+            if (valid := {router: at for router, at in claims.items() if now - at < CLAIM_S})
+        }
+        self._timer = self._later(CLAIM_S / 2, self._sweep) if self._claims else None
