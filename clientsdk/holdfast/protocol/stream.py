@@ -300,6 +300,10 @@ class Connection(asyncio.Protocol):
         self._checked_bytes = -1
         """The value of ``received_bytes`` at the last check for silence. Counting is cheaper than reading a clock."""
         self._silent_looks = 0
+        self.silence_s_min = 0.0
+        """The silence that :meth:`watch` must tolerate, if that is longer than usual."""
+        self.on_unfinished: Callable[[], None] | None = None
+        """The callback for each read that ends inside a message."""
         self.paused = False
         self.closed = False
         self.peer = ""
@@ -373,8 +377,11 @@ class Connection(asyncio.Protocol):
         except UNREADABLE as error:
             self.abort(BadMessage(f"the peer sent an invalid message: {error}"))
             return
-        if not self._patient and self._unfinished_timer is None and self._splitter.unfinished and not self._closing:
-            self._expect_end_of_message()
+        if splitter.unfinished and not self._closing:
+            if self.on_unfinished is not None:
+                self.on_unfinished()
+            if not self._patient and self._unfinished_timer is None:
+                self._expect_end_of_message()
 
     def watch(self) -> None:
         """Start sending PING periodically, and abort with a ``TimeoutError`` if the peer is silent for too long.
@@ -388,8 +395,9 @@ class Connection(asyncio.Protocol):
     def _look(self) -> None:
         self._silent_looks = self._silent_looks + 1 if self.received_bytes == self._checked_bytes else 0
         self._checked_bytes = self.received_bytes
-        if self._silent_looks >= LINK_SILENT_LOOKS:
-            self.abort(TimeoutError(f"nothing was received from the peer for {LINK_SILENT_LOOKS * LINK_LOOK_S:g} s"))
+        silent_s = self._silent_looks * LINK_LOOK_S
+        if self._silent_looks >= LINK_SILENT_LOOKS and silent_s >= self.silence_s_min:
+            self.abort(TimeoutError(f"nothing was received from the peer for {silent_s:g} s"))
             return
         self.send(Msg.PING, 0, 0, b"")
         self._timer = self._loop.call_later(LINK_LOOK_S, self._look)

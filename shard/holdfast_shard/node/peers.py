@@ -56,11 +56,15 @@ class Peers:
         on_connected: Callable[[int], None],
         on_disconnected: Callable[[int], None],
         on_message: Callable[[int, int, int, bytes], None] | None = None,
+        on_unfinished: Callable[[int], None] = lambda _: None,
+        silence_s_min: float = 0.0,
     ) -> None:
         """Create the connection set. ``requires`` returns the level that every peer must support.
 
         ``on_message`` receives the peer's node number, followed by the arguments of a :attr:`Connection.receivers`
-        callback. It may also be assigned later, but before the first connection.
+        callback. It may also be assigned later, but before the first connection. ``on_unfinished`` receives the
+        number of a peer whose next message has arrived only in part. A silent connection stays open for at least
+        ``silence_s_min``, because closing it starts elections.
         """
         self._formation = formation
         self._node = node
@@ -72,6 +76,8 @@ class Peers:
         self._on_connected = on_connected
         self._on_disconnected = on_disconnected
         self.on_message = on_message
+        self._on_unfinished = on_unfinished
+        self._silence_s_min = silence_s_min
         self.on_link: Callable[[int, Connection, int], None] | None = None
         """The callback for each new connection, with the peer's node number and the newest level that it supports."""
         self._live: dict[int, Connection] = {}
@@ -180,6 +186,8 @@ class Peers:
         self._live[peer] = connection
         self._unreached.discard(peer)
         self._absent_at.pop(peer, None)
+        connection.silence_s_min = self._silence_s_min
+        connection.on_unfinished = partial(self._on_unfinished, peer)
         connection.receivers[Msg.PEER] = partial(self.on_message, peer)
         connection.receivers[Msg.MEMBERS] = partial(self._on_members, connection)
         connection.receivers[Msg.WRITES] = partial(self._on_writes, connection)

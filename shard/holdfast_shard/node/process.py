@@ -158,6 +158,8 @@ class Node:
             clocks=self.clocks,
             on_connected=self._peer_connected,
             on_disconnected=self._peer_disconnected,
+            on_unfinished=lambda peer: self.engine.host.receiving(peer),  # noqa: PLW0108 - created below
+            silence_s_min=config.election_max_s,
         )
         self.engine = EngineLoop(
             self.formation,

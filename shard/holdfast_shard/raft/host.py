@@ -39,6 +39,8 @@ them."""
 LEADING_TURN_S: Final = 0.05
 """The longest interval between turns on a leader. It is below `TURN_MAX_S`, so that this cap does not normally slow
 down the clock that leases use."""
+CONGESTED_TIMEOUTS: Final = 4
+"""The number of election timeouts for which arriving data may stand in for the heartbeats that are queued behind it."""
 
 
 class MultiRaftHost(ReplicaHost):
@@ -295,11 +297,17 @@ class MultiRaftHost(ReplicaHost):
             raise
         return bool(self._awake or self.changed or link.outbox or link.greets)
 
+    def receiving(self, peer: int) -> None:
+        """Record that a part of a message has arrived from the connected `peer`."""
+        self._links[peer].is_receiving = True
+
     def _dispatch(self, peer: int, message: Message, now: float) -> None:
         """Pass a message to its replica, even if the replica's list does not name `peer`: the list may be outdated."""
         if type(message) is Beat:
+            self._links[peer].beat_at = now
             self._on_beat(peer, message, now)
         elif type(message) is BeatReply:
+            self._links[peer].beat_at = now
             for group, term, index in message.follows:
                 replica = self.replicas.get(group)
                 if replica is not None:
@@ -475,6 +483,9 @@ class MultiRaftHost(ReplicaHost):
             if not link.established:
                 link.greet()
                 continue
+            if link.is_receiving:
+                link.is_receiving = False
+                self._excuse_late_beats(link, self._turn_at)
             leads = [
                 (replica.group, replica.term, replica.durable_commit, replica.replication.sent(peer))
                 for replica in self.replicas.values()
@@ -485,6 +496,20 @@ class MultiRaftHost(ReplicaHost):
             if self._replies[peer]:
                 link.outbox.append(BeatReply(list(self._replies[peer].values())))
                 self._replies[peer].clear()
+
+    def _excuse_late_beats(self, link: Link, now: float) -> None:
+        """Treat a peer as alive while its data arrives. A large entry can occupy a narrow link for seconds."""
+        peer, config = link.peer, self._config
+        if not config.heartbeat_s < now - link.beat_at < CONGESTED_TIMEOUTS * config.election_min_s:
+            return
+        for group, replica in self.replicas.items():
+            if replica.leading:
+                replica.alive(peer, now)
+            elif replica.leader == peer and replica.elections.hears_leader(now):
+                replica.elections.heard(now)
+                index = replica.durability.claim(replica.term)
+                if index and replica.durability.term_is_durable():
+                    self._replies[peer][group] = (group, replica.term, index)
 
     # Output.
 

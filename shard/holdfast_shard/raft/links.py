@@ -45,6 +45,10 @@ class Link:
         self.greets = False
         """Whether this side must send its connection number, even if there are no messages to send."""
         self.outbox: list[Message] = []
+        self.beat_at = -inf
+        """The time at which the peer's last heartbeat or heartbeat response arrived."""
+        self.is_receiving = False
+        """Whether a part of a message has arrived since this node's last heartbeat."""
         self.spare_sent_at = -inf
         """The time of the last batch of entries for the groups in which the peer is a spare follower."""
 

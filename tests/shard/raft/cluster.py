@@ -289,6 +289,9 @@ class Cluster:
         """Run one turn of a node, as its engine loop would."""
         self.turns += 1
         assert self.turns < TURNS_MAX, "the cluster is stuck in a busy loop"
+        for (source, target), until in self._busy_until.items():
+            if target == node.number and until > self.now:
+                node.host.receiving(source)
         node.host.step(self.now)
         self._sync(node)
         node.host.step(self.now)

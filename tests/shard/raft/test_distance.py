@@ -172,3 +172,22 @@ def test_catching_up_in_many_groups_leaves_the_link_usable(round_trip_s: float, 
         cluster.put(b"needs the narrow link", limit_s=round_trip_s + 0.35)
     assert terms(cluster) == before
     assert cluster.carried[1, 3] < 1.05 * size * len(behind)
+
+
+def test_entry_that_occupies_the_link_beyond_the_election_timeout_changes_no_leader() -> None:
+    cluster = Cluster(groups={group: [1, 2] for group in (1, 2, 3)}, delay_s=0.075)
+    lead_from(cluster, 1)
+    cluster.nodes[1].host.transfer(3, 2, cluster.now)
+    cluster.run(1.0)
+    before, cluster.bytes_per_s = terms(cluster), 20 * MEGABIT
+    cluster.put(bytes(4 << 20), limit_s=2.0)
+    cluster.run(2.0)
+    assert terms(cluster) == before
+
+
+def test_leader_whose_data_only_trickles_in_is_replaced() -> None:
+    cluster = Cluster(3)
+    lead_from(cluster, 1)
+    cluster.bytes_per_s = MEGABIT / 10
+    cluster.propose(bytes(1 << 20))
+    cluster.run_until(lambda: cluster.replica(2).ready or cluster.replica(3).ready, 4.5)
