@@ -322,7 +322,7 @@ class Program:
         self._watch.world.count(f"state: an agent {how}")
 
     async def _stay(self, step: Step, lock: holdfast.Lock) -> None:
-        with must_keep(self._application, self._asks[-1:], step.ttl):
+        with must_keep(self._application, self._asks[-1:], step):
             await asyncio.sleep(0 if self._application.hurry else step.hold)
         if step.flag:
             self._watch.call()

@@ -72,7 +72,7 @@ class _Renewer:
 
 
 async def _hold_while(application: Applier, who: str, step: Step, renewing: Awaitable[None]) -> None:
-    with must_keep(application, application.watch.asks_in(step, who), step.ttl), contextlib.suppress(TimeoutError):
+    with must_keep(application, application.watch.asks_in(step, who), step), contextlib.suppress(TimeoutError):
         async with asyncio.timeout(0 if application.hurry else step.hold):
             await renewing
 
@@ -96,14 +96,14 @@ class _PunctualCaller(SessionCaller, HoldCaller):
             renewer = _Renewer(self._application, session.lease, step)
             await renewer.repeat(lambda router: self._keep_alive(session, router))
 
-        await self._hold_in_session(step, keep)
+        await self._hold_in_session(step, keep, is_punctual=True)
 
     async def attach(self, step: Step) -> None:
         async def keep(session: _Session) -> None:
             renewer = _Renewer(self._application, session.lease, step)
             await renewer.follow(lambda router: self._stay_attached(session, router, renewer))
 
-        await self._hold_in_session(step, keep)
+        await self._hold_in_session(step, keep, is_punctual=True)
 
     async def _stay_attached(self, session: _Session, router: RouterMachine, renewer: _Renewer) -> None:
         front, stream, sent = Grpc(self._application.machine.key), Stream(), {}
@@ -123,9 +123,6 @@ class _PunctualCaller(SessionCaller, HoldCaller):
                     stream.write(message())
         finally:
             stream.hang_up()
-
-    async def _stay(self, step: Step) -> None:
-        await _hold_while(self._application, self._what, step, super()._stay(step))
 
     async def _follow_and_resume(self, hold: _Hold, step: Step) -> None:
         fields = {"lock_id": hold.id, "secret": hold.secret, "ttl_ms": int(step.ttl * 1000)}

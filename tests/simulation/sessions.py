@@ -13,6 +13,7 @@ from holdfast.protocol.levels import HARDENED
 from holdfast.v1 import sessions_pb2 as pb
 from tests.simulation.callers import ANSWER_S, Caller, Clocks, Grant, Lease, clocks
 from tests.simulation.lines import Fields, Grpc, NoAnswer, Refused, Stream, take_response
+from tests.simulation.tenures import must_keep
 
 if TYPE_CHECKING:
     from tests.simulation.plan import Step
@@ -87,18 +88,23 @@ class SessionCaller(Caller):
             raise
         self._watch.violate("an ended session stays ended", f"{self._what} could use it")
 
-    async def _hold_in_session(self, step: Step, keep: Callable[[_Session], Awaitable[None]]) -> None:
+    async def _hold_in_session(
+        self, step: Step, keep: Callable[[_Session], Awaitable[None]], *, is_punctual: bool = False
+    ) -> None:
         self._front = self._http
         told, sent = await self._ask("sessions", {"ttl_ms": int(step.ttl * 1000)}, again=True)
         session = _Session(told["session"], Lease(self._process), told["seen"] if step.number else "")
         session.lease.extend(sent, told)
         keeping = asyncio.ensure_future(self._keep(session, keep))
         try:
-            for name in step.session_names:
-                grant = Grant(name, self._process, session.lease)
-                await self._acquire(grant, step, again=step.flag or step.number < 2, session=session.text)
-                session.add(grant)
-            await self._stay(step)
+            with contextlib.ExitStack() as checks:
+                for name in step.session_names:
+                    grant = Grant(name, self._process, session.lease)
+                    ask = await self._acquire(grant, step, again=step.flag or step.number < 2, session=session.text)
+                    session.add(grant)
+                    if is_punctual:
+                        checks.enter_context(must_keep(self._application, [ask], step))
+                await self._stay(step)
         finally:
             keeping.cancel()
             session.drop(session.grants)

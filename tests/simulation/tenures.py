@@ -12,6 +12,7 @@ from tests.simulation.conditions import SPACING_S
 from tests.simulation.watch import TENANT
 
 if TYPE_CHECKING:
+    from tests.simulation.plan import Step
     from tests.simulation.watch import Ask
     from tests.simulation.workload import Applier
 
@@ -23,10 +24,9 @@ EXCUSED = "outcome: loss excused"
 
 
 @contextmanager
-def must_keep(application: Applier, asks: Sequence[Ask], ttl_s: float) -> Iterator[None]:
-    """Check that locks with a common lease stay held during the block, in which their holder renews on time."""
-    groups = {application.watch.group_of(ask.lock.name) for ask in asks}
-    tenures = [_Tenure(application, ask, groups, ttl_s) for ask in asks if ttl_s >= TTL_S_MIN and ask.believed]
+def must_keep(application: Applier, asks: Sequence[Ask], step: Step) -> Iterator[None]:
+    """Check that the locks of a step stay held during the block, in which their holder renews on time."""
+    tenures = [_Tenure(application, ask, step) for ask in asks if step.ttl >= TTL_S_MIN and ask.believed]
     try:
         yield
         for tenure in tenures:
@@ -39,14 +39,15 @@ def must_keep(application: Applier, asks: Sequence[Ask], ttl_s: float) -> Iterat
 class _Tenure:
     """The period for which a holder wants to keep one lock."""
 
-    def __init__(self, application: Applier, ask: Ask, groups: set[int], ttl_s: float) -> None:
+    def __init__(self, application: Applier, ask: Ask, step: Step) -> None:
         self._machine = application.machine
         self._watch = application.watch
         self._world = application.watch.world
         self._conditions = application.watch.conditions
         self._ask = ask
-        self._groups = groups
-        self._ttl_s = ttl_s
+        self._names = step.names if step.names and not ask.terms.confirms else (ask.lock.name,)
+        """The names whose groups a renewal needs. A session over HTTP or gRPC has one deadline for all its locks."""
+        self._ttl_s = step.ttl
         self._since = self._world.now
         ask.on_loss = self._check_loss
 
@@ -87,4 +88,4 @@ class _Tenure:
             slot = slot_of(TENANT, name)
             if any(state.has_fault and slot in state.moving_slots for state in self._conditions.states(start, end)):
                 return "key move interrupted"
-        return self._conditions.why_unmet(self._machine, self._groups | {self._watch.group_of(name)}, start, end)
+        return self._conditions.why_unmet(self._machine, set(map(self._watch.group_of, self._names)), start, end)

@@ -201,7 +201,7 @@ class SdkWorker:
         return ask
 
     async def _stay(self, step: Step) -> None:
-        with must_keep(self._application, self._watch.asks_in(step, self._what), step.ttl):
+        with must_keep(self._application, self._watch.asks_in(step, self._what), step):
             await asyncio.sleep(0 if self._application.hurry else step.hold)
 
     async def _release(self, lock: holdfast.Lock) -> None:

@@ -30,7 +30,7 @@ BITS_PER_S = (0, 20_000_000, 1_000_000)
 ACQUIRE_S = 5.0
 """The time by which a distant cluster is ready."""
 FIRST_FAULT_S = 14.0
-"""The time by which all holders have their locks."""
+"""The time by which the holders have their locks, except for some locks of distant sessions."""
 RESTART_S = 1.5
 """The longest time from the end of a fault to the start of the process that it stopped."""
 ROLL_S = 6.0
