@@ -265,6 +265,7 @@ class Router:
             serves_holders=self._serves_holders,
             signing_key_of=partial(signing_key, formation.secret),
             roles=self._groups.roles,
+            unserved=self._groups.unserved,
             on_batch=self._requests.on_batch,
             on_watch=self._requests.on_watch,
             on_status=self._status.on_asked,

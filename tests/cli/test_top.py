@@ -5,7 +5,7 @@ import socket
 import pytest
 from rich.console import Console
 
-from holdfast._transport import admin
+from holdfast import admin
 from holdfast.cli import contention
 from holdfast.cli.program import run_program
 from holdfast.protocol.administration import ContendedList
@@ -13,7 +13,7 @@ from tests.support.tenants import TENANT_KEY
 
 
 def test_router_that_never_responds_gives_timeout_message(monkeypatch, capfd):
-    monkeypatch.setattr(admin, "DIAL_S", 0.05)
+    monkeypatch.setitem(admin.connect.__kwdefaults__, "timeout", 0.05)
     monkeypatch.setenv("HOLDFAST_API_KEY", TENANT_KEY)
     with socket.create_server(("127.0.0.1", 0)) as silent:
         monkeypatch.setenv("HOLDFAST_URL", f"holdfast://127.0.0.1:{silent.getsockname()[1]}")

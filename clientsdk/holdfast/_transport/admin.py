@@ -9,9 +9,11 @@ import ssl
 import sys
 import weakref
 from collections.abc import Callable
-from typing import Final, TypeVar
+from functools import partial
+from typing import TypeVar
 
 from .._util.throttling import when_admitted
+from ..core.runtime import fail, settle
 from ..protocol.addresses import join_address
 from ..protocol.admin_input import understood
 from ..protocol.administration import (
@@ -21,7 +23,7 @@ from ..protocol.administration import (
 )
 from ..protocol.backup import BackupRequest
 from ..protocol.changes import CHANGE_ID_BYTES
-from ..protocol.errors import BadMessage, Conflict, HoldfastError, OutcomeUnknown, Unavailable
+from ..protocol.errors import BadMessage, Conflict, OutcomeUnknown, Unavailable
 from ..protocol.frames import UNREADABLE, encode
 from ..protocol.limits import PROTOCOL_VERSION
 from ..protocol.messages import Hello, Msg, Role, decode_refusal
@@ -29,11 +31,10 @@ from ..protocol.stream import Connection, open_connection
 from ..protocol.tls import trust_of
 from . import confinement
 from .diagnosis import why_not_connected, why_not_greeted
+from .dns import addresses_of
 from .forgotten import warn_of_forgotten_client
+from .racing import race
 from .url import Address
-
-DIAL_S: Final = 2.0
-"""The time limit for connecting to one router, after which the client tries the next."""
 
 T = TypeVar("T")
 
@@ -47,7 +48,9 @@ class AdminTransport:
         self._timeout_s = timeout_s
         self._tls = trust_of(tls) if address.tls else None
         self._connection: Connection | None = None
-        self._greeted: asyncio.Future[None] | None = None
+        self._loop: asyncio.AbstractEventLoop
+        self._greetings: dict[Connection, asyncio.Future[bytes]] = {}
+        """The connections that wait for a response to HELLO."""
         self._waiting: dict[int, asyncio.Future[bytes]] = {}
         self._next = 1
         self._opening = asyncio.Lock()
@@ -61,18 +64,9 @@ class AdminTransport:
             Forbidden: If the tenant is suspended.
         """
         confinement.check(self._address, self._key)
-        trouble: HoldfastError | None = None
-        for host, port in self._address.ways:
-            try:
-                await self._dial(host, port)
-            except (OSError, TimeoutError, Unavailable) as error:
-                silent = "timed out; the router may be cut off from the meta group: see 'holdfast status'"
-                why = silent if isinstance(error, TimeoutError) else why_not_connected(error, self._tls)
-                trouble = Unavailable(f"{join_address(host, port)}: {why}")
-            else:
-                return
-        assert trouble is not None, "an address has at least one host"
-        raise trouble
+        self._loop = asyncio.get_running_loop()
+        dial = partial(self._dial, self._loop.time() + self._timeout_s)
+        self._connection = await race(self._address.ways, dial, Connection.abort)
 
     async def close(self) -> None:
         """Close the connection. Requests that are still in flight raise ``OutcomeUnknown``."""
@@ -83,55 +77,55 @@ class AdminTransport:
 
     def __del__(self) -> None:
         connection = getattr(self, "_connection", None)
-        if connection is None or connection.closed or self._greeted is None or sys.is_finalizing():
+        if connection is None or connection.closed or sys.is_finalizing():
             return
         with contextlib.suppress(RuntimeError):  # the event loop is closed, and the transport is collected with it
-            self._greeted.get_loop().call_soon_threadsafe(connection.abort)
+            self._loop.call_soon_threadsafe(connection.abort)
         warn_of_forgotten_client()
 
-    async def _dial(self, host: str, port: int) -> None:
-        greeted = self._greeted = asyncio.get_running_loop().create_future()
+    async def _dial(self, deadline: float, way: tuple[str, int]) -> Connection:
+        host, port = way
+        try:
+            async with asyncio.timeout_at(deadline):
+                return await race(await addresses_of(host, port), partial(self._greet, host, port), Connection.abort)
+        except (OSError, Unavailable) as error:
+            silent = "timed out; the router may be cut off from the meta group: see 'holdfast status'"
+            why = silent if isinstance(error, TimeoutError) else why_not_connected(error, self._tls)
+            raise Unavailable(f"{join_address(host, port)}: {why}") from None
+
+    async def _greet(self, host: str, port: int, address: str) -> Connection:
         tls = self._tls.current() if self._tls else None
-        async with asyncio.timeout(min(DIAL_S, self._timeout_s)):
-            connection = await open_connection(
-                lambda: Connection(_weakly(self._message), _weakly(self._closed)), host, port, tls, host
-            )
-            self._connection = connection
+        connection = Connection(_weakly(self._message), _weakly(self._closed))
+        greeted = self._greetings[connection] = self._loop.create_future()
+        try:
+            await open_connection(lambda: connection, address, port, tls, host)
             connection.send(Msg.HELLO, 0, 0, encode(Hello(PROTOCOL_VERSION, Role.CLIENT, self._key, agent="admin")))
-            try:
-                await greeted
-            except BaseException:
-                connection.abort()
-                raise
+            await greeted
+        except BaseException:
+            greeted.cancel()
+            connection.abort()
+            raise
+        finally:
+            del self._greetings[connection]
+        return connection
 
     def _message(self, connection: Connection, kind: int, group: int, request: int, body: bytes | None) -> None:
-        if connection is not self._connection or body is None:
+        if body is None:
             return
-        waiting = self._waiting.get(request)
-        if kind == Msg.WELCOME and self._greeted is not None and not self._greeted.done():
-            self._greeted.set_result(None)
-        elif kind == Msg.ADMIN and waiting is not None and not waiting.done():
-            waiting.set_result(body)
+        waiter = self._waiting.get(request) if connection is self._connection else self._greetings.get(connection)
+        if kind in (Msg.WELCOME, Msg.ADMIN):
+            settle(waiter, body)
         elif kind == Msg.REFUSED:
-            self._refused(waiting if request else None, body)
-
-    def _refused(self, waiting: asyncio.Future[bytes] | None, body: bytes) -> None:
-        try:
-            error = decode_refusal(body).error()
-        except UNREADABLE as reason:
-            error = BadMessage(f"the router's refusal cannot be read: {reason}")
-        if waiting is not None:
-            if not waiting.done():
-                waiting.set_exception(error)
-        elif self._greeted is not None and not self._greeted.done():
-            self._greeted.set_exception(error)
+            try:
+                fail(waiter, decode_refusal(body).error())
+            except UNREADABLE as reason:
+                fail(waiter, BadMessage(f"the router's refusal cannot be read: {reason}"))
 
     def _closed(self, connection: Connection, error: Exception | None) -> None:
         if connection is not self._connection:
-            return
-        if self._greeted is not None and not self._greeted.done():
             why = why_not_greeted(str(error or "the router closed the connection"), self._tls)
-            self._greeted.set_exception(Unavailable(why))
+            fail(self._greetings.get(connection), Unavailable(why))
+            return
         for waiting in self._waiting.values():
             if not waiting.done():
                 waiting.set_exception(OutcomeUnknown("the connection was lost: check whether the request took effect"))

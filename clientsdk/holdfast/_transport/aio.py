@@ -10,11 +10,14 @@ import weakref
 from collections.abc import Awaitable, Callable, Coroutine
 from concurrent.futures import wait
 from functools import partial
+from math import inf
 from random import Random
 from threading import get_ident
 from typing import Any, Final, TypeVar
 
-from holdfast._transport.base import FAREWELL_LOOK_S, FAREWELL_S, RETRY_S, Connector
+from holdfast._transport.base import FAREWELL_LOOK_S, FAREWELL_S, Connector
+from holdfast._transport.dialer import DIAL_ERRORS
+from holdfast._transport.dialing import Attempt
 from holdfast._transport.dns import addresses_of
 from holdfast._transport.exit_handlers import at_end
 from holdfast._transport.forgotten import RECHECK_S, warn_of_forgotten_client
@@ -22,6 +25,7 @@ from holdfast._transport.url import Address
 from holdfast._util.clock import boottime_ms, wall_ms
 from holdfast._util.fork import after_fork_in_child
 from holdfast._util.wait_for_release import within
+from holdfast.core.runtime import settle
 from holdfast.errors import BadMessage, HoldfastError, Unavailable
 from holdfast.protocol.frames import UNREADABLE
 from holdfast.protocol.messages import Msg
@@ -62,8 +66,9 @@ class Link(Connector):
         self._timer: asyncio.TimerHandle | None = None
         self._task: asyncio.Task[None] | None = None
         self._broken: asyncio.Future[None]
-        self._greeted: asyncio.Future[None] | None = None
-        """The future for the router's response to HELLO. It is None once the router has sent WELCOME."""
+        self._dialer_sleep: asyncio.Future[None] | None = None
+        self._opening: dict[Connection, Attempt] = {}
+        """The connections of the attempts that are under way."""
         self._forked = False
         self._thread = 0
         """The thread in which the event loop was last seen running."""
@@ -123,7 +128,10 @@ class Link(Connector):
         """Move from a closed event loop to the running one. With ``connect``, wait up to ``FAREWELL_S`` for a
         connection."""
         self._hang_up()
-        self._task = None
+        self._task = self._dialer_sleep = None
+        self._plan.attempts.clear()  # Their tasks and connections belong to the old loop.
+        self._plan.disconnected(-inf)
+        self._end_spread()
         self.core.stop("the client's event loop was closed")
         self.start()
         self.advance()  # The core's timer was lost with the old loop.
@@ -248,76 +256,81 @@ class Link(Connector):
 
     def _keep_connected(self) -> None:
         """Restart the connection task if necessary. The program may have cancelled all tasks except its own."""
-        if self._task is not None and self._task.done() and not self.core.closing and not self.core.connected:
+        is_gone = self._task is not None and self._task.done() and not self.core.closing
+        if is_gone and (self._plan.attempts or self._next_attempt_s() != inf):
             self._start_task()
 
+    def _wake_dialer(self) -> None:
+        if self._task is not None and not self.core.closed and not self.loop.is_closed():
+            settle(self._dialer_sleep)
+            self._keep_connected()
+
     async def _run(self) -> None:
-        """Connect, and reconnect after every disconnect, until the task is cancelled."""
+        """Open connections whenever the client needs one, until the task is cancelled."""
         while True:
-            await self._connect()
-            await asyncio.shield(self._broken)  # close() awaits this future too.
-            await self._rest(RETRY_S * self.rng.random())
-
-    async def _rest(self, seconds: float) -> None:
-        await asyncio.sleep(seconds)
-
-    async def _lookup(self, host: str, port: int, limit_s: float) -> list[str]:
-        async with asyncio.timeout(limit_s):
-            return await self._addresses_of(host, port)
-
-    async def _greet(self, address: str, port: int, host: str, limit_s: float) -> None:
-        self._broken = self.loop.create_future()
-        greeted = self._greeted = self.loop.create_future()
-        async with asyncio.timeout(limit_s):
-            connection = await open_connection(
-                lambda: Connection(self._message, self._closed), address, port, self._context(), host
-            )
-            self._connection = connection
-            self.send = connection.send
-            if connection.closed:
-                raise Unavailable("the router closed the connection immediately")
-            connection.send(Msg.HELLO, 0, 1, self._hello)
+            sleep = self._dialer_sleep = self.loop.create_future()
+            seconds = self._dial()
+            timer = None if seconds == inf else self.loop.call_later(seconds, settle, sleep)
             try:
-                await greeted
-            except BaseException:
-                connection.abort()
+                await sleep
+            except asyncio.CancelledError:
+                self._cancel_attempts()
                 raise
+            finally:
+                if timer is not None:
+                    timer.cancel()
+
+    def _launch(self, attempt: Attempt) -> None:
+        attempt.cancel = self.loop.create_task(self._open(attempt), name="holdfast dial").cancel
+
+    async def _open(self, attempt: Attempt) -> None:
+        def opened(connection: Connection) -> None:
+            if attempt in self._plan.attempts:
+                self._opening[connection] = attempt
+                connection.send(Msg.HELLO, 0, 1, self._hello_for(attempt))
+
+        host, port = attempt.host
+        try:
+            self._check_confinement()
+            address = self._plan.choose(attempt.host, await self._addresses_of(host, port))
+            self._wake_dialer()  # The host may have more addresses than were known.
+            make = partial(Connection, self._message, self._closed, on_open=opened)
+            attempt.cancel = (await open_connection(make, address, port, self._context(), host)).abort
+        except DIAL_ERRORS as error:
+            self._attempt_failed(attempt, error)
 
     def _message(self, connection: Connection, kind: int, group: int, request: int, body: bytes | None) -> None:
-        if connection is not self._connection or body is None:
+        if body is None:
             return
-        try:
-            if self._greeted is None:
+        if connection is self._connection:
+            try:
                 self.core.message(kind, group, request, body)
-            elif not self._greeted.done():
-                self._greeting(self._greeted, kind, body, connection.peer)
-        except (*UNREADABLE, ValueError) as error:
-            connection.abort(BadMessage(f"the router sent an invalid message: {error}"))
+            except (*UNREADABLE, ValueError) as error:
+                connection.abort(BadMessage(f"the router sent an invalid message: {error}"))
+        elif (attempt := self._opening.get(connection)) and self._accepts(
+            attempt, connection.send, kind, group, request, body
+        ):
+            self._install(self._opening.pop(connection), connection)
 
-    def _greeting(self, greeted: asyncio.Future[None], kind: int, body: bytes, peer: str) -> None:
-        try:
-            welcome = self._welcome_in(kind, body)
-        except HoldfastError as error:
-            greeted.set_exception(error)
-            return
-        if welcome is not None:
-            # Do this now and not in the task, because the next message may arrive in the same read.
-            self._greeted = None
-            self._connected(welcome, peer)
-            greeted.set_result(None)
+    def _install(self, attempt: Attempt, connection: Connection) -> None:
+        before, self._connection = self._connection, connection
+        if before is not None:
+            before.abort()
+        self.send = connection.send
+        self._broken = self.loop.create_future()
+        self._adopt(attempt, connection.peer)
+        for message in attempt.backlog:
+            self._message(connection, *message)
 
     def _closed(self, connection: Connection, error: Exception | None) -> None:
-        if connection is not self._connection:
-            return
         why = str(error) if error is not None else "the router closed the connection"
-        if self._greeted is not None and not self._greeted.done():
-            failed = Unavailable(why) if isinstance(error, HoldfastError) else self._not_greeted(why)
-            self._greeted.set_exception(failed)
-        self._connection = None
-        self._disconnected(connection.peer, why)
-        if not self._broken.done():
-            self._broken.set_result(None)
-        self._keep_connected()
+        if connection in self._opening:
+            failure = Unavailable(why) if isinstance(error, HoldfastError) else self._not_greeted(why)
+            self._attempt_failed(self._opening.pop(connection), failure)
+        elif connection is self._connection:
+            self._connection = None
+            self._disconnected(connection.peer, why)
+            settle(self._broken)
 
 
 def _keep_until_exit(link: Link) -> None:

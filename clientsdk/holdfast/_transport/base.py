@@ -1,19 +1,16 @@
-"""The base class of the asyncio and blocking transports: finding a reachable router, the handshake, and
-reconnecting."""
+"""The base class of the asyncio and blocking transports."""
 
 from __future__ import annotations
 
 import asyncio
 import logging
-import ssl
 from collections.abc import Awaitable, Callable, Coroutine
 from functools import partial
 from math import inf
 from random import Random, SystemRandom
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
-from holdfast._transport import confinement
-from holdfast._transport.diagnosis import why_not_connected, why_not_greeted
+from holdfast._transport.dialer import Dialer
 from holdfast._transport.exit_handlers import notice_end
 from holdfast._transport.throttle_log import ThrottleLog
 from holdfast._transport.url import Address
@@ -25,32 +22,16 @@ from holdfast.core.runtime import Waiter, fail, settle
 from holdfast.core.trace import TraceContext
 from holdfast.errors import (
     ClientClosed,
-    Forbidden,
-    HoldfastError,
     LockTimeout,
-    Throttled,
-    Unauthenticated,
     Unavailable,
-    VersionMismatch,
 )
-from holdfast.protocol.frames import Kind, Options, encode
-from holdfast.protocol.limits import PROTOCOL_VERSION
-from holdfast.protocol.messages import Hello, Msg, Role, Welcome, decode_refusal, decode_welcome, describing
-from holdfast.protocol.tls import ClientTls, trust_of
+from holdfast.protocol.frames import Kind, Options
+from holdfast.protocol.tls import ClientTls
 
 if TYPE_CHECKING:
     from holdfast._transport.origins import Origin
     from holdfast.otel import Reporter
 
-DIAL_S: Final = 2.0
-"""The timeout for connecting to one router, after which the next router is tried."""
-RETRY_S: Final = 0.02
-RETRY_S_MAX: Final = 1.0
-RETRY_REFUSED_S: Final = 10.0
-"""The pause before reconnecting after the API key was rejected.
-
-The key may become valid later. But if the client retried often, routers would throttle other clients at its address.
-"""
 FAREWELL_S: Final = 1.0
 """The longest time that closing a client waits for the service to confirm its releases."""
 FAREWELL_LOOK_S: Final = 0.001
@@ -60,7 +41,7 @@ T = TypeVar("T")
 log = logging.getLogger("holdfast")
 
 
-class Connector:
+class Connector(Dialer):
     """The logic that all router transports share. Subclasses implement the I/O and the way in which callers wait.
 
     The subclasses are :class:`holdfast._transport.aio.Link` for asyncio and
@@ -78,8 +59,6 @@ class Connector:
         rng: Random | None,
     ) -> None:
         notice_end()
-        self._tls = trust_of(tls) if address.tls else None
-        self._check_confinement = partial(confinement.check, address, api_key)
         self._timeout_s = timeout_s
         self._clock_ms = clock_ms
         self.wall_ms = wall
@@ -87,20 +66,11 @@ class Connector:
         self.rng = rng or SystemRandom()
         """The random source for jitter and for session ids. It is cryptographic because session ids must not be
         guessable."""
-        self._hosts = address.ways
-        """The addresses in the order in which they will be tried. Port 0 means that the host is the agent's socket
-        path."""
-        self.rng.shuffle(self._hosts)
-        self._hosts.sort(key=lambda way: way[1] != 0)
-        self._hello = encode(Hello(PROTOCOL_VERSION, Role.CLIENT, key=api_key, agent="holdfast-python"))
         # Only one task or thread at a time may use ``core`` and the methods that it calls.
-        self.core = ClientCore(self, clock_ms, timeout_s * 1000, self.rng, wall)
+        super().__init__(ClientCore(self, clock_ms, timeout_s * 1000, self.rng, wall), address, api_key, tls)
         self.throttle_log = ThrottleLog(clock_ms, self.log)
         self.core.on_throttled.append(self.throttle_log.note)
-        # This text is reported if the caller's timeout expires during the first connection attempt.
-        self.core.trouble = "{}:{}: {}".format(*self._hosts[0], why_not_connected(TimeoutError(), self._tls))
-        self._refusal: HoldfastError | None = None
-        """The error with which the service rejected the API key, if it did."""
+        self._is_reported_connected = False
         self._listeners: list[Callable[[bool], object]] = []
 
     reporter: Reporter | None = None
@@ -136,7 +106,6 @@ class Connector:
     def describe(self, process: bytes) -> None:
         """Set the packed description of the client's process. Call this before connecting."""
         self.core.process = process
-        self._hello = describing(self._hello, process)
 
     def latest(self) -> Connector:
         """Return this transport, or the one that has replaced it."""
@@ -199,17 +168,6 @@ class Connector:
     def drop(self, why: str) -> None:
         raise NotImplementedError
 
-    async def _lookup(self, host: str, port: int, limit_s: float) -> list[str]:
-        """Resolve the host name. Raise ``OSError`` or ``TimeoutError`` on failure."""
-        raise NotImplementedError
-
-    async def _greet(self, address: str, port: int, host: str, limit_s: float) -> None:
-        """Connect, send HELLO and wait for WELCOME. Raise an error if any step fails."""
-        raise NotImplementedError
-
-    async def _rest(self, seconds: float) -> None:
-        raise NotImplementedError
-
     # Waiting.
 
     async def pause(self, seconds: float) -> None:
@@ -269,8 +227,9 @@ class Connector:
 
     async def farewell(self) -> None:
         """Release or hand over all locks at the end of the program, within ``FAREWELL_S``."""
+        is_reconnecting = self.core.on_work is not None and self.core.holds_locks
         self.core.release_renewed()
-        await self._until_quiet()
+        await self._until_quiet(awaits_connection=is_reconnecting)
 
     async def _release_all(self) -> None:
         """Release all locks within ``FAREWELL_S``. A client that has locks uses that time to reconnect if necessary."""
@@ -289,82 +248,15 @@ class Connector:
         while (core.busy if core.connected else awaits_connection and not core.closed) and self._clock_ms() < until_ms:
             await self.pause(FAREWELL_LOOK_S)
 
-    # Connecting.
-
-    async def _connect(self) -> None:
-        """Try each router in turn, with exponential backoff, until one accepts the connection."""
-        failures = 0
-        while True:
-            host, port = self._hosts[0]
-            self._hosts.append(self._hosts.pop(0))
-            pause_s = 0.0
-            try:
-                await self._dial(host, port)
-                return
-            except (Unauthenticated, Forbidden, VersionMismatch) as error:
-                self._refused_for_good(error)
-                pause_s = RETRY_REFUSED_S
-            except (OSError, TimeoutError, HoldfastError, UnicodeError) as error:
-                if isinstance(error, Throttled):
-                    pause_s = min(error.retry_after_ms / 1000, RETRY_REFUSED_S)
-                self.core.trouble = f"{host}:{port}: {why_not_connected(error, self._tls)}"
-            failures += 1
-            growing_s = min(RETRY_S * 2 ** min(failures, 10), RETRY_S_MAX)
-            await self._rest(pause_s + growing_s * self.rng.random())
-
-    async def _dial(self, host: str, port: int) -> None:
-        """Try each address of the host until the handshake succeeds with one of them."""
-        self._check_confinement()
-        limit_s = min(DIAL_S, self._timeout_s)
-        addresses = await self._lookup(host, port, limit_s)
-        for left, address in zip(range(len(addresses) - 1, -1, -1), addresses, strict=True):
-            try:
-                await self._greet(address, port, host, limit_s)
-                return
-            except (OSError, TimeoutError, Unavailable):
-                if not left:
-                    raise
-
-    def _context(self) -> ssl.SSLContext | None:
-        """Return the TLS context for a new connection. It trusts the CAs that the CA file contains now."""
-        return self._tls.current() if self._tls is not None else None
-
-    def _refused_for_good(self, error: HoldfastError) -> None:
-        self.core.trouble = str(error)
-        self._refusal = error
-        self.log(logging.ERROR, "the service refuses this client: %s", error)
-        for waiter in self.core.awaiting:
-            fail(waiter, error)
-
-    def _welcome_in(self, kind: int, body: bytes) -> Welcome | None:
-        """Decode the router's response to HELLO. Raise the router's error if it rejected the client."""
-        if kind == Msg.REFUSED:
-            raise decode_refusal(body).error()
-        return decode_welcome(body) if kind == Msg.WELCOME else None
-
-    def _connected(self, welcome: Welcome, peer: str) -> None:
-        self.core.finds_deadlocks = welcome.finds_deadlocks
-        self.core.local_refusals.is_accepted = welcome.counts_refusals
-        self.core.start(welcome.tenant, welcome.signing_key, welcome.role, welcome.prefix)
-        self.core.local_refusals.report(self.core)
-        self._refusal = None
-        self.log(logging.INFO, "connected to %s", peer)
-        self._tell_listeners(connected=True)
-
-    def _not_greeted(self, why: str) -> Unavailable:
-        """Return the error for a connection that closed before the router sent anything."""
-        return Unavailable(why_not_greeted(why, self._tls))
-
-    def _disconnected(self, peer: str, why: str) -> None:
-        if self.core.connected:
-            self.core.stop(f"{peer}: {why}")
-            self.log(logging.WARNING, "lost the connection to %s: %s", peer, why)
-            self._tell_listeners(connected=False)
+    # Listeners.
 
     def listen(self, callback: Callable[[bool], object]) -> None:
         """Call ``callback(connected)`` whenever the connection is opened or lost."""
         self._listeners.append(callback)
 
     def _tell_listeners(self, *, connected: bool) -> None:
+        if connected == self._is_reported_connected:
+            return  # The client has moved to another router without a gap.
+        self._is_reported_connected = connected
         for callback in self._listeners:
             self.tell(callback, connected)

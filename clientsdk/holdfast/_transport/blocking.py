@@ -27,6 +27,8 @@ from typing import Any, Final, TypeVar
 from holdfast._transport.base import Connector, log
 from holdfast._transport.blocking_call import BlockingCall, Waiter, ring
 from holdfast._transport.blocking_connection import BlockingConnection
+from holdfast._transport.dialer import DIAL_ERRORS
+from holdfast._transport.dialing import Attempt
 from holdfast._transport.dns import addresses_within
 from holdfast._transport.release_timer import ReleaseTimer, rescue_releases
 from holdfast._transport.standby import Alarm, Standby, open_standby
@@ -41,9 +43,9 @@ from holdfast._transport.threads import (
 from holdfast._transport.url import Address
 from holdfast._util.clock import boottime_ms, wall_ms
 from holdfast.core.runtime import settle
-from holdfast.errors import BadMessage, ClientClosed, HoldfastError, OutcomeUnknown
+from holdfast.errors import ClientClosed, HoldfastError, OutcomeUnknown
 from holdfast.protocol.frames import UNREADABLE
-from holdfast.protocol.messages import Msg, Welcome
+from holdfast.protocol.messages import Msg
 from holdfast.protocol.tls import ClientTls
 
 LOOK_S: Final = 0.02
@@ -118,9 +120,11 @@ class BlockingLink(Connector):
         self._bell.acquire()
         self._dozes = False
         self._connection: BlockingConnection | None = None
-        self._wanted = False
-        """Whether the transport should be connected."""
+        self._needs_dialer = False
+        """Whether the dialer thread has to take a turn. That thread runs only while connections are being opened."""
         self._is_dialing = False
+        self._dialer_bell = threading.Lock()
+        """A mutex that is released to wake the dialer thread."""
         self._closed = threading.Event()
         self._is_forked = False
         self._news = Teller("holdfast news")
@@ -277,8 +281,8 @@ class BlockingLink(Connector):
                     self._flush(self._connection)
                 elif not self._has_to_flush:
                     break
-        if self._wanted and self._connection is None and not self._is_dialing:
-            self._dial_anew()
+        if self._needs_dialer:
+            self._start_dialer()
         if self._standby is not None:
             self._instruct_keeper(self._standby)
         if self._due_ms < self._asleep_until_ms:
@@ -329,7 +333,8 @@ class BlockingLink(Connector):
 
     def start(self) -> None:
         self.core.check_open()
-        self._wanted = True
+        if self._connection is None and not self._is_dialing:
+            self._wake_dialer()
 
     async def open(self, *, lazy: bool) -> None:
         """Connect and raise the errors of :meth:`ready`. If ``lazy`` is set, only start connecting."""
@@ -367,8 +372,9 @@ class BlockingLink(Connector):
         self._end()
 
     def _end(self) -> None:
-        self._wanted = False
         self._closed.set()
+        self._cancel_attempts()
+        ring(self._dialer_bell)
         self._release_timer.close()
         self._close_alarm()
         ring(self._bell)
@@ -397,75 +403,106 @@ class BlockingLink(Connector):
             if end is not None:
                 end.close()
 
-    def _dial_anew(self) -> None:
-        self._is_dialing = True
-        if start_thread("holdfast dial", self._dial_until_greeted) is None:
-            self._is_dialing = False
+    def _wake_dialer(self) -> None:
+        self._needs_dialer = True
+
+    def _start_dialer(self) -> None:
+        if self._is_dialing or self._closed.is_set():
+            ring(self._dialer_bell)
+        elif start_thread("holdfast dial", self._run_dialer) is not None:
+            self._is_dialing = True
+        else:
             self.core.after(RETRY_MS, partial(settle, None))  # The timer causes another turn, which retries.
+            return
+        self._needs_dialer = False
 
-    def _dial_until_greeted(self) -> None:
+    def _run_dialer(self) -> None:
+        seconds = 0.0
+
+        def dial() -> None:
+            nonlocal seconds
+            seconds = self._dial()
+            self._is_dialing = seconds != inf
+
+        with contextlib.suppress(OutcomeUnknown):  # A turn was interrupted meanwhile.
+            while seconds != inf:
+                self._dialer_bell.acquire(timeout=seconds)
+                if self._closed.is_set():
+                    return
+                self._turn(dial)
+
+    def _launch(self, attempt: Attempt) -> None:
+        if start_thread("holdfast dial", partial(self._run_attempt, attempt)) is None:
+            self._attempt_failed(attempt, OSError("cannot start a thread"))
+
+    def _run_attempt(self, attempt: Attempt) -> None:
         try:
-            self._connect().send(None)
-        except StopIteration:
-            pass  # Connected. Leave _is_dialing alone: another thread may already be reconnecting.
-        except BaseException:
-            self._is_dialing = False
+            self._greet(attempt, self._open(attempt))
+        except DIAL_ERRORS as error:
             if not self._closed.is_set():
-                raise
+                with contextlib.suppress(OutcomeUnknown):  # A turn was interrupted meanwhile.
+                    self._turn(partial(self._attempt_failed, attempt, error))
 
-    async def _rest(self, seconds: float) -> None:
-        if self._closed.wait(seconds):
-            raise ClientClosed("the client was closed")
+    def _open(self, attempt: Attempt) -> BlockingConnection:
+        self._check_confinement()
+        host, port = attempt.host
+        address, found = "", addresses_within(host, port, attempt.limit_s)
 
-    async def _lookup(self, host: str, port: int, limit_s: float) -> list[str]:
-        return addresses_within(host, port, limit_s)
+        def choose() -> None:
+            nonlocal address
+            address = self._plan.choose(attempt.host, found)
+            self._wake_dialer()  # The host may have more addresses than were known.
 
-    async def _greet(self, address: str, port: int, host: str, limit_s: float) -> None:
-        connection = BlockingConnection(address, port, host, self._context(), limit_s)
+        self._turn(choose)
+        return BlockingConnection(address, port, host, self._context(), attempt.limit_s)
+
+    def _greet(self, attempt: Attempt, connection: BlockingConnection) -> None:
+        """Read from an attempt's connection until the client adopts it or the attempt ends."""
+        is_adopted = False
+
+        def take(messages: list[tuple[int, int, int, bytes | None]]) -> None:
+            nonlocal is_adopted
+            while messages and not is_adopted:
+                kind, group, request, body = messages.pop(0)
+                is_adopted = self._accepts(attempt, connection.send, kind, group, request, body or b"")
+            if is_adopted:
+                self._install(attempt, connection)
+                self._take(connection, [*attempt.backlog, *messages])
+
+        attempt.cancel = connection.interrupt
         try:
-            connection.send(Msg.HELLO, 0, 1, self._hello)
-            connection.flush()
-            welcome, rest = None, []
-            while welcome is None:
+            connection.send(Msg.HELLO, 0, 1, self._hello_for(attempt))
+            while attempt in self._plan.attempts and not self._closed.is_set():
+                connection.flush()
                 try:
-                    rest = list(connection.receive())
+                    received = list(connection.receive())
                 except ConnectionError as error:
                     raise self._not_greeted(str(error)) from None
-                while rest and welcome is None:
-                    kind, _, _, body = rest.pop(0)
-                    welcome = self._welcome_in(kind, body or b"")
-            connection.set_nonblocking()
-            self._turn(partial(self._install, connection, welcome, rest))
-        except (*UNREADABLE, ValueError) as error:
-            connection.abandon()
-            raise BadMessage(f"the router sent an invalid message: {error}") from None
-        except BaseException:
-            connection.abandon()
-            raise
+                self._turn(partial(take, received))
+        finally:
+            if not is_adopted:
+                connection.abandon()
 
-    def _install(
-        self, connection: BlockingConnection, welcome: Welcome, rest: list[tuple[int, int, int, bytes | None]]
-    ) -> None:
-        if self.core.closed:
-            connection.close()
-            return
-        self._connection, self._is_dialing = connection, False
+    def _install(self, attempt: Attempt, connection: BlockingConnection) -> None:
+        if self._connection is not None:
+            self._abandon(self._connection)
+        connection.set_nonblocking()
+        self._connection = connection
         if self._standby is not None:
             self._standby.attach(connection.fileno())
         self.send = connection.send
-        self._connected(welcome, connection.peer)
-        self._take(connection, rest)
+        self._adopt(attempt, connection.peer)
         self._alarm.sound()  # The listener is not polling the new connection yet.
 
-    def _refused_for_good(self, error: HoldfastError) -> None:
-        self._turn(partial(super()._refused_for_good, error))
+    def _abandon(self, connection: BlockingConnection) -> None:
+        self._connection = None
+        if self._standby is not None:
+            self._standby.detach()
+        connection.abandon()
 
     def _lose(self, connection: BlockingConnection, why: str) -> None:
         if connection is self._connection:
-            self._connection = None
-            if self._standby is not None:
-                self._standby.detach()
-            connection.abandon()
+            self._abandon(connection)
             self._disconnected(connection.peer, why)
 
     # Listening.

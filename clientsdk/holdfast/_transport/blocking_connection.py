@@ -124,6 +124,11 @@ class BlockingConnection:
                 self.flush()
         self._socket.close()
 
+    def interrupt(self) -> None:
+        """Make a blocking :meth:`receive` fail. Any thread may call this."""
+        with contextlib.suppress(OSError):
+            self._socket.shutdown(socket.SHUT_RDWR)
+
     def abandon(self) -> None:
         """Close the socket without sending anything, in a forked child or after the connection has failed."""
         self._socket.close()

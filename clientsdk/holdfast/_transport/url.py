@@ -1,7 +1,7 @@
 """Parses the service URL and finds the API key.
 
 A URL names routers, as in ``holdfast://host:port,host:port`` (``holdfasts://`` with TLS), or the local agent's socket,
-as in ``holdfast+unix:///run/holdfast/agent.sock``.
+as in ``holdfast+unix:///run/holdfast/agent.sock``. Routers may be followed by ``?order=fixed``.
 """
 
 from __future__ import annotations
@@ -60,6 +60,8 @@ class Address:
     tls: bool
     agent: str = ""
     """The path of the agent's socket. If routers are given too, they are used while the agent is unavailable."""
+    is_ordered: bool = False
+    """Whether clients prefer the routers in the order of ``hosts``. Otherwise each client shuffles them."""
 
     @property
     def ways(self) -> list[tuple[str, int]]:
@@ -124,8 +126,13 @@ def parse_url(url: str | None) -> Address:
         return _agent(rest, text)
     if scheme not in ("holdfast", "holdfasts") or not rest:
         raise InvalidArgument(f"{quoted(text)} is not a service URL: write holdfast://host:port[,host:port]")
+    rest, has_query, query = rest.partition("?")
+    if has_query and query not in ("order=fixed", "order=random"):
+        raise InvalidArgument(
+            f"the query after host:port[,host:port] must be order=fixed or order=random, got {quoted(text)}"
+        )
     hosts = tuple(_host(part.strip(), text) for part in rest.rstrip("/").split(","))
-    return Address(hosts, scheme == "holdfasts")
+    return Address(hosts, scheme == "holdfasts", is_ordered=query == "order=fixed")
 
 
 def _agent(rest: str, url: str) -> Address:
@@ -145,7 +152,7 @@ def _agent(rest: str, url: str) -> Address:
     address = parse_url(routers)
     if address.agent:
         raise InvalidArgument(f"{quoted(url)} names two agents, but a client can use only one")
-    return Address(address.hosts, address.tls, path)
+    return Address(address.hosts, address.tls, path, address.is_ordered)
 
 
 def is_held_by_agent(held_by: object) -> bool:

@@ -17,7 +17,7 @@ from typing import Any, Final, cast
 
 import msgspec
 
-from holdfast._transport.base import RETRY_S_MAX
+from holdfast._transport.dialing import RETRY_S_MAX
 from holdfast._transport.url import Address, key_of_file
 from holdfast._util.clock import boottime_ms
 from holdfast.core.agent_refusals import lock_refusal_of
@@ -543,7 +543,7 @@ class AgentServer:
         door.hand_over(near)
         self._tunnels.add(near)
         try:
-            await self._routers.connect(far)
+            await self._routers.connect(far, hello.turn)
         except HoldfastError as error:
             door.refuse(0, error)
             return

@@ -3,17 +3,22 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 from collections.abc import Callable
-from typing import Final, cast
+from functools import partial
+from itertools import count
+from typing import TypeVar, cast
 
-from holdfast._transport.base import DIAL_S
+from holdfast._transport.dialing import DIAL_S_MAX
 from holdfast._transport.dns import addresses_of
+from holdfast._transport.racing import race
 from holdfast._transport.url import Address
 from holdfast.errors import Unavailable
 from holdfast.protocol.limits import CLOSING_S
-from holdfast.protocol.stream import notice_silence, open_connection
+from holdfast.protocol.messages import Msg
+from holdfast.protocol.stream import notice_silence, open_connection, pack
 from holdfast.protocol.tls import Trust
+
+T = TypeVar("T")
 
 
 class End(asyncio.Protocol):
@@ -75,6 +80,9 @@ class _Attempt(asyncio.Protocol):
         self._early = b""
         self._is_lost = False
 
+    def close(self) -> None:
+        self._transport.close()
+
     def attach(self, end: End) -> None:
         """Pass all events to ``end``, including those that have already happened."""
         self._end = end
@@ -109,33 +117,40 @@ class _Attempt(asyncio.Protocol):
 
 
 class Routers:
-    """Connects tunnels to the first router that is reachable."""
+    """Connects tunnels to routers. The SDK in a tunnel decides when to leave a router, and opens another tunnel."""
 
     def __init__(self, address: Address, tls: Trust | None) -> None:
-        self._hosts: Final = list(address.hosts)
-        """The router addresses, in the order in which they will be tried."""
+        self._address = address
         self._tls = tls
+        self._tunnels = count()
 
-    async def connect(self, end: End) -> None:
-        """Connect ``end`` to a router. Raise :class:`Unavailable` if no router is reachable."""
-        trouble = ""
-        for host, port in [*self._hosts]:  # Other tunnels may change the order meanwhile.
-            try:
-                async with asyncio.timeout(DIAL_S):
-                    attempt = await self._connect(host, port)
-            except (OSError, TimeoutError) as error:
-                trouble = f"{host}:{port}: {str(error) or 'timed out'}"
-                self._hosts.remove((host, port))
-                self._hosts.append((host, port))
-            else:
-                attempt.attach(end)
-                return
-        raise Unavailable(f"the agent cannot reach a router: {trouble}")
+    async def connect(self, end: End, turn: int = 0) -> None:
+        """Connect ``end`` to a router. Raise :class:`Unavailable` if no router is reachable.
 
-    async def _connect(self, host: str, port: int) -> _Attempt:
-        *addresses, last = await addresses_of(host, port)
-        context = self._tls.current() if self._tls is not None else None
-        for address in addresses:
-            with contextlib.suppress(OSError):
-                return await open_connection(_Attempt, address, port, context, host)
-        return await open_connection(_Attempt, last, port, context, host)
+        A client's consecutive turns begin with different routers. So do new tunnels, unless the order is fixed.
+        """
+        hosts, is_ordered = self._address.hosts, self._address.is_ordered
+        if not turn and not is_ordered:
+            turn = next(self._tunnels)
+        ranks = _rotated(list(range(len(hosts))), turn)
+        rank, attempt = await race(ranks, partial(self._connect, turn // len(hosts)), lambda late: late[1].close())
+        if rank and is_ordered:
+            end.other.write(pack(Msg.FALLBACK, rank, 0, b""))
+        attempt.attach(end)
+
+    async def _connect(self, turn: int, rank: int) -> tuple[int, _Attempt]:
+        host, port = self._address.hosts[rank]
+        try:
+            async with asyncio.timeout(DIAL_S_MAX):
+                context = self._tls.current() if self._tls is not None else None
+                addresses = _rotated(await addresses_of(host, port), turn)
+                return rank, await race(
+                    addresses, lambda address: open_connection(_Attempt, address, port, context, host), _Attempt.close
+                )
+        except OSError as error:
+            raise Unavailable(f"the agent cannot reach a router: {host}:{port}: {str(error) or 'timed out'}") from None
+
+
+def _rotated(items: list[T], turn: int) -> list[T]:
+    at = turn % len(items)
+    return items[at:] + items[:at]

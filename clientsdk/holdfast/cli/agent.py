@@ -134,7 +134,7 @@ def _start(values: Mapping[str, Any], configured: Callable[[], Configuration]) -
     except InvalidArgument as error:
         raise Stop(Exit.CONFIG, str(error)) from None
     server = partial(
-        _server, Address(address.hosts, address.tls), key_files,
+        _server, Address(address.hosts, address.tls, is_ordered=address.is_ordered), key_files,
         Settings(values["idle_locks"], int(values["max_hold"] * 1000)), trust,
     )  # fmt: skip
     _run(_serve(server, listening, saved, values, configured))

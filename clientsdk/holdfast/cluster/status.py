@@ -5,11 +5,14 @@ from __future__ import annotations
 import contextlib
 import socket
 import ssl
+import threading
 import time
+from queue import Empty, SimpleQueue
 
 import msgspec
 
 from holdfast._transport.diagnosis import why_not_connected, why_not_greeted
+from holdfast._transport.dialing import STAGGER_S_MAX
 from holdfast._transport.url import Address
 from holdfast.protocol.errors import BadMessage, Unavailable
 from holdfast.protocol.frames import UNREADABLE, encode
@@ -32,7 +35,7 @@ def fetch_status(
     Args:
         address: The addresses of the routers.
         api_key: The operator key for the full status, or a tenant's key for a summary.
-        timeout_s: The seconds to wait for each router.
+        timeout_s: The seconds to wait for each router. The next router is tried while a slow one is still awaited.
         tls: The TLS context to use instead of the default, if the address requires TLS.
 
     Returns:
@@ -42,14 +45,27 @@ def fetch_status(
         holdfast.Unavailable: No router responded in time.
         holdfast.HoldfastError: The router rejected the request, for example because the key is invalid.
     """
-    trouble: Unavailable | None = None
-    for host, port in address.ways:
+    trust = trust_of(tls) if address.tls else None
+    results: SimpleQueue[ClusterStatus | Exception] = SimpleQueue()
+
+    def fetch(host: str, port: int) -> None:
         try:
-            return _fetch(host, port, api_key, timeout_s, trust_of(tls) if address.tls else None)
-        except Unavailable as error:
-            trouble = error
-    assert trouble is not None, "an address has at least one host"
-    raise trouble
+            results.put(_fetch(host, port, api_key, timeout_s, trust))
+        except Exception as error:  # noqa: BLE001 - the calling thread raises it
+            results.put(error)
+
+    waiting, running = address.ways, 0
+    while True:
+        if waiting:
+            threading.Thread(target=fetch, args=waiting.pop(0), name="holdfast status", daemon=True).start()
+            running += 1
+        with contextlib.suppress(Empty):
+            result = results.get(timeout=STAGGER_S_MAX if waiting else None)
+            running -= 1
+            if isinstance(result, ClusterStatus):
+                return result
+            if not (isinstance(result, Unavailable) and (waiting or running)):
+                raise result
 
 
 def _fetch(host: str, port: int, api_key: str, timeout_s: float, tls: Trust | None) -> ClusterStatus:

@@ -14,11 +14,12 @@ from holdfast.errors import ClientClosed, Forbidden, HoldfastError, Unavailable
 from holdfast.protocol.errors import Code
 from holdfast.protocol.frames import Kind, Options, Reason, decode_events
 from holdfast.protocol.limits import SLOTS
-from holdfast.protocol.messages import META_GROUP, Msg, SlotTable, decode_refusal, decode_roles, decode_table
+from holdfast.protocol.messages import META_GROUP, GroupRole, Msg, SlotTable, decode_refusal, decode_roles, decode_table
 from holdfast.protocol.names import slot_of
 from holdfast.protocol.permissions import check_operations, kinds_allowed
 from holdfast.protocol.tenants import KeyRole, Principal
 
+from ._stalls import Stalls
 from .channel import WriteChannel
 from .clocks import Clocks
 from .lease import AbstractHold, GroupClient, Lease
@@ -84,6 +85,7 @@ class RegisteredWatch(Protocol):
 
     def connected(self) -> None: ...
     def place(self) -> None: ...
+    def groups(self) -> list[int]: ...
     def end(self, error: HoldfastError | None = None) -> None: ...
 
 
@@ -142,6 +144,9 @@ class ClientCore(Runtime):
         self._received_ms = self._pinged_ms = self.now_ms
         self._listens = False
         """Whether a message from the router was expected at the last liveness check."""
+        self.stalls: Stalls | None = None
+        """The groups that the router does not serve. It is None if the driver cannot move to another router."""
+        self._is_key_rejected = False
 
     # Routing.
 
@@ -168,7 +173,31 @@ class ClientCore(Runtime):
         numbers.sort()
         return [self.groups[number] for number in numbers if number in self.groups]
 
+    def _listening_groups(self) -> set[int]:
+        """Return the groups from which the client expects a grant or a change."""
+        numbers = {group.number for group in self._active_groups() if group.tickets}
+        for watch in self.watches:
+            numbers.update(watch.groups())
+        return numbers
+
+    def groups_in_use(self) -> set[int]:
+        """Return the groups in which the client has a lease, a request or a watch."""
+        numbers = {number for number, group in self.groups.items() if group.leases or not group.is_idle}
+        return numbers | self._listening_groups()
+
+    def shortest_lease_ms(self, numbers: list[int]) -> float:
+        """Return the shortest remaining time of the leases in these groups, or infinity if there are none."""
+        groups = [self.groups[number] for number in numbers if number in self.groups]
+        return min([inf, *(lease.until_ms for group in groups for lease in group.leases.values())]) - self.clock()
+
     # Connection.
+
+    @property
+    def needs_connection(self) -> bool:
+        """Whether a caller waits for the service, or the client must find out whether its API key is still valid."""
+        if self._is_key_rejected or self.watches or self._statuses or not self.ready:
+            return True
+        return not all(group.is_idle for group in self._active_groups())
 
     def start(self, tenant: int, signing_key: bytes = b"", role: str = "", prefix: str = "") -> None:
         """Start using a connection on which the router has accepted an API key with this role and prefix."""
@@ -176,12 +205,24 @@ class ClientCore(Runtime):
         self.tenant, self.signing_key = tenant, signing_key
         self.restrict(role, prefix)
         self._received_ms = self.now_ms = self.clock()
-        for group in self.groups.values():
-            group.query_tickets()
+        self._is_key_rejected = False
+        if self.stalls is not None:
+            self.stalls.connected(self.now_ms)
+        self.query_tickets()
         for watch in self.watches:
             watch.connected()
+        statuses, self._statuses = self._statuses, {}
+        for waiter in statuses.values():
+            if not waiter.done():
+                self.request_status(waiter)
         self.flush_soon()
         self.wake(self.now_ms + LOOK_MS)
+
+    def query_tickets(self) -> None:
+        """Catch up with events that may have been lost, and make the groups send new ones over this connection."""
+        if not self.closed:
+            for group in self.groups.values():
+                group.query_tickets()
 
     def stop(self, why: str) -> None:
         """Handle a lost connection. Requests in flight are sent again over the next connection."""
@@ -189,9 +230,6 @@ class ClientCore(Runtime):
         self.trouble = why
         self._requests.clear()
         self._watching.clear()
-        statuses, self._statuses = self._statuses, {}
-        for waiter in statuses.values():
-            fail(waiter, Unavailable(why))
         for group in self.groups.values():
             group.disconnected()
             for caller in group.writes.callers():
@@ -314,12 +352,16 @@ class ClientCore(Runtime):
         self.closing = self.closed = True
         self.connected = False
 
+    def unused_request(self) -> int:
+        """Return a new request number."""
+        return next(self._numbers) % REQUEST_MAX + 1
+
     def watching(self, receiver: Receiver, group: int, body: bytes) -> int:
         """Send a WATCH and return its request number.
 
         The receiver gets every WATCHED message until :meth:`stop_watching` is called or the watch is rejected.
         """
-        request = next(self._numbers) % REQUEST_MAX + 1
+        request = self.unused_request()
         self._watching[request] = receiver
         self.driver.send(Msg.WATCH, group, request, body)
         return request
@@ -329,19 +371,25 @@ class ClientCore(Runtime):
 
     def request_status(self, waiter: Waiter) -> None:
         """Request the router's status. The waiter receives the body of the response."""
-        if not self.connected:
+        if not self.connected and self.on_work is None:
             fail(waiter, Unavailable(self.trouble))
             return
-        request = next(self._numbers) % REQUEST_MAX + 1
+        request = self.unused_request()
         self._statuses[request] = waiter
-        self.driver.send(Msg.STATUS, 0, request, b"")
+        if self.connected:
+            self.driver.send(Msg.STATUS, 0, request, b"")
+        else:
+            self.flush_soon()
 
     # Input.
 
     def message(self, kind: int, group: int, request: int, body: bytes) -> None:
         """Handle a message from the router. If this raises one of ``UNREADABLE``, the connection must be closed."""
         self.now_ms = self._received_ms = self.clock()
+        stalls = self.stalls
         if kind == _ANSWERS:
+            if stalls is not None and stalls.suspects:
+                stalls.clear(group)
             receiver = self._requests.pop(request, None)
             if receiver is not None:
                 receiver.answered(request, body)
@@ -350,7 +398,7 @@ class ClientCore(Runtime):
             for event in decode_events(body):
                 client.event(event)
         elif kind == Msg.REFUSED:
-            self._refused(request, body)
+            self._refused(group, request, body)
         elif kind == Msg.TABLE:
             table = decode_table(body)
             if table.version > self.table_version or not self.ready:
@@ -360,13 +408,20 @@ class ClientCore(Runtime):
             if watching is not None:
                 watching.answered(request, body)
         elif kind == Msg.ROLES:
-            for role in decode_roles(body):
-                if role.group != META_GROUP:
-                    self.group(role.group).role(role)
+            self._follow_roles(decode_roles(body))
+        elif kind == Msg.PONG and stalls is not None:
+            stalls.reported(body, self._listening_groups(), self.now_ms)
         elif kind == Msg.STATUS:
             settle(self._statuses.pop(request, None), body)
         elif kind == Msg.DEADLOCK and self.on_deadlock is not None:
             self.on_deadlock(body)
+
+    def _follow_roles(self, roles: list[GroupRole]) -> None:
+        for role in roles:
+            if role.group != META_GROUP:
+                self.group(role.group).role(role)
+        if self.stalls is not None:
+            self.stalls.led([role.group for role in roles if role.ready])
 
     def _place(self, table: SlotTable) -> None:
         self.table_version = table.version
@@ -383,7 +438,7 @@ class ClientCore(Runtime):
         for waiter in self.awaiting:
             settle(waiter)
 
-    def _refused(self, request: int, body: bytes) -> None:
+    def _refused(self, group: int, request: int, body: bytes) -> None:
         refusal = decode_refusal(body)
         if refusal.code == Code.THROTTLED:
             for callback in self.on_throttled:
@@ -391,11 +446,15 @@ class ClientCore(Runtime):
         receiver = self._requests.pop(request, None) or self._watching.pop(request, None)
         if receiver is not None:
             receiver.refused(request, refusal)
+            if self.stalls is not None and group in self.groups:
+                self.stalls.refused(group, refusal, self.now_ms, is_busy=self.groups[group].busy)
+                self.wake(self.stalls.next_due_ms(self.now_ms))
             return
         waiter = self._statuses.pop(request, None)
         if waiter is not None:
             fail(waiter, refusal.error())
         elif request == 0:
+            self._is_key_rejected = refusal.code in (Code.UNAUTHENTICATED, Code.FORBIDDEN)
             self.driver.drop(refusal.message)
 
     # Output.
@@ -448,7 +507,17 @@ class ClientCore(Runtime):
             group.advance(now_ms)
         self._listen(now_ms)
         self.flush()
+        if self.stalls is not None and self.connected:
+            self._check_stalls(self.stalls, now_ms)
         self.wake(self._next_due_ms(now_ms))
+
+    def _check_stalls(self, stalls: Stalls, now_ms: float) -> None:
+        """Note the groups with requests in flight. A timer samples them, so that sending a batch costs nothing more."""
+        groups = self._active_groups()
+        stalls.suspect([group.number for group in groups if group.busy], now_ms)
+        if stalls.advance(now_ms, is_listening=bool(self.watches) or any(group.tickets for group in groups)):
+            self.driver.send(Msg.PING, 0, 0, b"")
+        self.wake(stalls.next_due_ms(now_ms))
 
     def _listen(self, now_ms: float) -> None:
         """Ping a silent router, and disconnect if it does not respond. A suspended router keeps its connections open.

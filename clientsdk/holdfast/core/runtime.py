@@ -93,6 +93,8 @@ class Runtime:
         """A callback that receives the reason for a retry and the number of retried operations."""
         self.on_throttled: list[Callable[[Refusal], None]] = []
         """The callbacks that receive each rejection by a rate limit."""
+        self.on_work: Callable[[], None] | None = None
+        """The function that makes the driver reconnect at once. It is set while the driver is in no hurry."""
         self.process = b""
         """The packed description of the client's process, which each group receives once, or empty."""
         self.vouched = False
@@ -145,7 +147,10 @@ class Runtime:
         return len(self._requests)
 
     def flush_soon(self) -> None:
-        if not self._flushing and self.connected:
+        if not self.connected:
+            if self.on_work is not None:
+                self.on_work()
+        elif not self._flushing:
             self._flushing = True
             self.driver.flush_soon()
 

@@ -107,6 +107,10 @@ class Watch:
         """The groups whose initial state has not been read yet."""
         return [part.group for part in self._parts if not part.is_read]
 
+    def groups(self) -> list[int]:
+        """Return the groups that own the watched names."""
+        return [part.group for part in self._parts]
+
     def take(self) -> LockView:
         """Remove and return the oldest entry of :attr:`changed`."""
         return self.changed.popitem(last=False)[1]
@@ -189,6 +193,8 @@ class _Part:
         if self._core.connected:
             body = encode(WatchRequest(self._watch.target, self._watch.prefix))
             self._request = self._core.watching(self, self.group, body)
+        else:
+            self._core.flush_soon()  # This ends the pause before the client reconnects.
 
     def end(self) -> None:
         if self._request and self._core.connected:

@@ -46,6 +46,7 @@ class Msg(enum.IntEnum):
     of tenant numbers, and each lock group in the response then includes those tenants' ``usage``."""
     PING = 12
     PONG = 13
+    """The response to PING. A router of level 6 sends an SDK the ``list[int]`` of the groups that it cannot serve."""
     PEER = 14
     """Node to node: a bundle of Raft messages, which this package does not interpret."""
     TENANTS = 15
@@ -107,6 +108,8 @@ class Msg(enum.IntEnum):
     """Router to node, and that node to another: a segment of a tunnel. Both nodes must support level 6."""
     TO_ROUTER = 43
     """A segment of a tunnel in the opposite direction."""
+    FALLBACK = 48
+    """Agent to SDK, before a tunnel's WELCOME, if the agent prefers other routers. The header's group counts them."""
 
 
 class Role(enum.StrEnum):
@@ -148,6 +151,8 @@ class Hello(Struct, array_like=True):
     """The body of a WRITES message, with the numbers of the two nodes only."""
     meta_version: int = -1
     """The version of the meta record that the sending router has. The node sends META only if its own is newer."""
+    turn: int = 0
+    """The number of connections that the client has just tried. An agent leads each turn to another router."""
 
     def __repr__(self) -> str:
         return redacted(self, "key")
@@ -326,6 +331,7 @@ class Watched(Struct, array_like=True):
 
 
 decode_hello = decoder(Hello)
+decode_unserved = decoder(list[int])
 decode_welcome = decoder(Welcome)
 decode_refusal = decoder(Refusal)
 LOCAL_REFUSALS_MAX: Final = 1_000_000

@@ -147,6 +147,7 @@ class SimulatedLink(Connector):
         self._is_started = False
         self._unsent: list[tuple[int, int, int, bytes]] = []
         self.says_farewell = self.core.may_defer = False
+        self.core.stalls = None
         self.send = self._send
         self.core.trouble = "the test has cut this client off"
         world.links.append(self)
@@ -214,6 +215,9 @@ class SimulatedLink(Connector):
             with self.world:
                 self._is_started = True
                 self.mail.append(self._dial_in)
+
+    def _wake_dialer(self) -> None:
+        """Do nothing, because the test decides when the client connects."""
 
     def _dial_in(self) -> None:
         if not self.is_cut and not self.core.connected:

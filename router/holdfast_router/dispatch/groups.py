@@ -17,6 +17,8 @@ from .group import GroupDispatch
 from .records import Outcome, PendingBatch
 
 EXPIRE_EVERY_S = 0.02
+UNSERVED_S = 0.7
+"""The silence after which SDKs learn that a group does not respond. They ping after waiting for one second."""
 
 Deliver = Callable[[int, Outcome], None]
 
@@ -81,6 +83,14 @@ class Groups:
     def dispatches(self) -> list[GroupDispatch]:
         """The dispatch state of every group, for metrics."""
         return list(self._dispatches.values())
+
+    def unserved(self) -> list[int]:
+        """Return the lock groups that have no known leader, or whose leader has not responded for ``UNSERVED_S``."""
+        return [
+            group
+            for group, dispatch in self.of_locks.items()
+            if not dispatch.leader or (dispatch.busy and dispatch.breaker.silent_s >= UNSERVED_S)
+        ]
 
     def roles(self) -> list[GroupRole]:
         """Return the leader of each group, to be sent to a new caller."""

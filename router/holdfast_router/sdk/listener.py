@@ -31,6 +31,7 @@ from holdfast.protocol.limits import (
     UNSENT_BYTES_MAX,
 )
 from holdfast.protocol.messages import (
+    META_GROUP,
     NO_NEW_WORK,
     GroupRole,
     Hello,
@@ -60,6 +61,8 @@ HOLDER_WAIT_S = 0.5
 NEWCOMER_STAY_S = 1.0
 """The minimum time for which a client stays connected to a router without the meta group. It limits how often clients
 reconnect while no router has the meta group."""
+REPORT_S = 0.05
+"""The time for which the list of unserved groups is cached, so that pings stay cheap."""
 REQUEST_BYTES_MAX = BATCH_BYTES_MAX + 64
 
 ALONE = Refusal(Code.UNAVAILABLE, "this router cannot reach any node: try another router", 1000)
@@ -91,6 +94,7 @@ class ClientListener:
         serves_holders: Callable[[], bool],
         signing_key_of: Callable[[int], bytes],
         roles: Callable[[], list[GroupRole]],
+        unserved: Callable[[], list[int]],
         on_batch: _OnBatch,
         on_watch: Callable[[ClientConnection, int, int, bytes], None],
         on_status: Callable[[ClientConnection, int], None],
@@ -105,6 +109,8 @@ class ClientListener:
         self._serves_holders = serves_holders
         self._signing_key_of = signing_key_of
         self._roles = roles
+        self._unserved = unserved
+        self._report, self._report_until = b"", 0.0
         self._on_batch = on_batch
         self._on_watch = on_watch
         self._on_status = on_status
@@ -209,9 +215,17 @@ class ClientListener:
         elif kind == Msg.REJECTED:
             self._on_rejected(caller, body)
         elif kind == Msg.PING:
-            connection.send(Msg.PONG, 0, request, b"")
+            connection.send(Msg.PONG, 0, request, self._unserved_report())
         else:
             self.refuse(connection, group, request, Refusal(Code.BAD_MESSAGE, f"unexpected message kind {kind}"))
+
+    def _unserved_report(self) -> bytes:
+        """Return the body of a PONG, by which an SDK distinguishes a router that is cut off from a busy one."""
+        now = self._loop.time()
+        if now >= self._report_until:
+            meta = [] if self._directory.is_fresh else [META_GROUP]
+            self._report, self._report_until = encode(meta + self._unserved()), now + REPORT_S
+        return self._report
 
     def _on_hello(self, caller: ClientConnection, kind: int, body: bytes | None) -> None:
         connection = caller.connection

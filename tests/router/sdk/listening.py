@@ -38,6 +38,7 @@ class Router:
             serves_holders=lambda: self.has_leaders and self.directory.is_confirmed,
             signing_key_of=lambda tenant: b"seal %d" % tenant,
             roles=list,
+            unserved=list,
             on_batch=lambda caller, kind, group, request, body: self.waiting.append(body),
             on_watch=lambda caller, group, request, body: None,
             on_status=lambda caller, request: None,

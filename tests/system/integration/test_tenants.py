@@ -149,7 +149,7 @@ async def test_tenant_change_reaches_other_router_within_one_second(
 async def test_suspended_tenant_is_rejected_until_resumed(
     cluster: LocalCluster, admin: holdfast.admin.Admin, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("holdfast._transport.base.RETRY_REFUSED_S", 1.0)
+    monkeypatch.setattr("holdfast._transport.dialer.RETRY_REFUSED_S", 1.0)
     made = await admin.create_tenant("moody")
     client = await holdfast.connect(cluster.url, made.api_key, timeout=1.0)
     lock = await client.lock("mine", ttl=30).acquire()

@@ -1,0 +1,255 @@
+"""Connects a client to a router, and moves it to another one that serves it better. Subclasses do the I/O."""
+
+from __future__ import annotations
+
+import logging
+import ssl
+from collections.abc import Callable
+from functools import partial
+from math import inf
+from typing import Final
+
+import msgspec
+
+from holdfast._transport import confinement
+from holdfast._transport.diagnosis import why_not_connected, why_not_greeted
+from holdfast._transport.dialing import Attempt, DialPlan
+from holdfast._transport.url import Address
+from holdfast.core._stalls import RESULT_MS, Probe, Stalls
+from holdfast.core.client import ClientCore
+from holdfast.core.runtime import fail
+from holdfast.errors import (
+    BadMessage,
+    Forbidden,
+    HoldfastError,
+    Throttled,
+    Unauthenticated,
+    Unavailable,
+    VersionMismatch,
+)
+from holdfast.protocol.frames import UNREADABLE, encode
+from holdfast.protocol.limits import PROTOCOL_VERSION
+from holdfast.protocol.messages import Hello, Msg, Role, Welcome, decode_refusal, decode_welcome
+from holdfast.protocol.tls import ClientTls, trust_of
+
+RETRY_REFUSED_S: Final = 10.0
+"""The pause before reconnecting after the API key was rejected.
+
+The key may become valid later. But if the client retried often, routers would throttle other clients at its address.
+"""
+RETURN_S: Final = 5.0
+"""The average interval between attempts to return to a preferred router."""
+URGENT_MS: Final = 7000.0
+"""The remaining lease time below which the client probes routers at full speed."""
+SPREAD_PART: Final = 16
+SPREAD_MS_MAX: Final = 2000.0
+"""The longest random pause before a client with nothing to send reconnects, so that a router's clients do not all
+arrive at the next one together. The pause is at most ``1 / SPREAD_PART`` of the shortest remaining lease."""
+BACKLOG_MAX: Final = 1024
+"""The most slot tables and announcements that a router may send during a probe."""
+
+DIAL_ERRORS: Final = (OSError, TimeoutError, HoldfastError, UnicodeError)
+
+Send = Callable[[int, int, int, bytes], None]
+
+
+class Dialer:
+    """The part of a transport that opens its connections. Only one task or thread at a time may call its methods."""
+
+    def __init__(self, core: ClientCore, address: Address, api_key: str, tls: ClientTls) -> None:
+        self.core = core
+        self._tls = trust_of(tls) if address.tls else None
+        self._check_confinement = partial(confinement.check, address, api_key)
+        self._plan = DialPlan(address, core.rng)
+        self._stalls = core.stalls = Stalls(self._wake_dialer)
+        self._hello = Hello(PROTOCOL_VERSION, Role.CLIENT, key=api_key, agent="holdfast-python")
+        # This text is reported if the caller's timeout expires during the first connection attempt.
+        core.trouble = "{}:{}: {}".format(*self._plan.hosts[0], why_not_connected(TimeoutError(), self._tls))
+        self._refusal: HoldfastError | None = None
+        """The error with which the service rejected the API key, if it did."""
+        self._spread_until_s = -inf
+        self._is_return_scheduled = False
+
+    # Members that the subclasses implement.
+
+    def _wake_dialer(self) -> None:
+        """Call :meth:`_dial` soon, and from then on whenever it requests."""
+        raise NotImplementedError
+
+    def _launch(self, attempt: Attempt) -> None:
+        """Resolve, connect and send HELLO in the background. Report to :meth:`_accepts` and :meth:`_attempt_failed`."""
+        raise NotImplementedError
+
+    def _tell_listeners(self, *, connected: bool) -> None:
+        raise NotImplementedError
+
+    def log(self, level: int, text: str, *what: object) -> None:
+        raise NotImplementedError
+
+    # Beginning and ending attempts.
+
+    def _dial(self) -> float:
+        """Begin and end the attempts that are due. Return the seconds until the next call, which may be infinite."""
+        plan, now_s = self._plan, self.core.clock() / 1000
+        if self.core.closed:
+            self._cancel_attempts()
+            return inf
+        for attempt in [attempt for attempt in plan.attempts if attempt.deadline_s <= now_s]:
+            self._attempt_failed(attempt, TimeoutError())
+        if self._next_attempt_s() <= now_s:
+            self._launch(plan.begin(now_s))
+        due_s = self._next_attempt_s()
+        if due_s == inf:
+            plan.settle()
+        return max(min([due_s, *(attempt.deadline_s for attempt in plan.attempts)]) - now_s, 0.001)
+
+    def _next_attempt_s(self) -> float:
+        core = self.core
+        if not core.connected:
+            return max(self._plan.dial_due_s(), self._spread_until_s)
+        stalled = self._stalls.stalled(core.clock())
+        if not stalled:
+            return inf
+        is_urgent = core.shortest_lease_ms(list(stalled)) < URGENT_MS
+        return self._plan.search_due_s(max(stalled.values()) / 1000, is_urgent=is_urgent)
+
+    def _cancel_attempts(self) -> None:
+        for attempt in list(self._plan.attempts):
+            self._plan.cancel(attempt)
+
+    def _attempt_failed(self, attempt: Attempt, error: Exception) -> None:
+        if attempt not in self._plan.attempts:
+            return
+        pause_s = min(error.retry_after_ms / 1000, RETRY_REFUSED_S) if isinstance(error, Throttled) else 0.0
+        if not self.core.connected and attempt.welcome is None:
+            self._end_spread()
+            if isinstance(error, Unauthenticated | Forbidden | VersionMismatch):
+                self._refused_for_good(error)
+                pause_s = RETRY_REFUSED_S
+            else:
+                self.core.trouble = "{}:{}: {}".format(*attempt.host, why_not_connected(error, self._tls))
+        self._plan.failed(attempt, self.core.clock() / 1000, pause_s)
+        self._wake_dialer()
+
+    def _refused_for_good(self, error: HoldfastError) -> None:
+        self.core.trouble = str(error)
+        self._refusal = error
+        self.log(logging.ERROR, "the service refuses this client: %s", error)
+        for waiter in self.core.awaiting:
+            fail(waiter, error)
+
+    def _schedule_return(self) -> None:
+        if not self._is_return_scheduled and self._plan.preferred():
+            self._is_return_scheduled = True
+            self.core.after(RETURN_S * 1000 * self.core.rng.uniform(0.5, 1.5), self._try_return)
+
+    def _try_return(self) -> None:
+        self._is_return_scheduled = False
+        if self._plan.preferred() and not self.core.closing:
+            self._launch(self._plan.begin_return(self.core.clock() / 1000))
+            self._wake_dialer()
+            self._schedule_return()
+
+    # The handshake and the probe.
+
+    def _context(self) -> ssl.SSLContext | None:
+        """Return the TLS context for a new connection. It trusts the CAs that the CA file contains now."""
+        return self._tls.current() if self._tls is not None else None
+
+    def _hello_for(self, attempt: Attempt) -> bytes:
+        return encode(msgspec.structs.replace(self._hello, process=self.core.process, turn=attempt.turn))
+
+    def _not_greeted(self, why: str) -> Unavailable:
+        """Return the error for a connection that closed before the router sent anything."""
+        return Unavailable(why_not_greeted(why, self._tls))
+
+    def _accepts(self, attempt: Attempt, send: Send, kind: int, group: int, request: int, body: bytes) -> bool:
+        """Handle a message on an attempt's connection. Return whether the client must now :meth:`_adopt` it."""
+        if attempt not in self._plan.attempts or self.core.closed:
+            return False
+        try:
+            if kind == Msg.REFUSED and not (attempt.probe and request):
+                raise decode_refusal(body).error()
+            if attempt.probe is None:
+                return self._greeted(attempt, send, kind, group, body)
+            if kind in (Msg.ANSWERS, Msg.PONG):
+                attempt.probe.receive(kind, group, body)
+                return self._has_passed(attempt, attempt.probe)
+            if len(attempt.backlog) >= BACKLOG_MAX:
+                raise Unavailable("the router sent too many messages during a probe")
+            attempt.backlog.append((kind, group, request, body))
+        except HoldfastError as error:
+            self._attempt_failed(attempt, error)
+        except (*UNREADABLE, ValueError) as error:
+            self._attempt_failed(attempt, BadMessage(f"the router sent an invalid message: {error}"))
+        return False
+
+    def _greeted(self, attempt: Attempt, send: Send, kind: int, group: int, body: bytes) -> bool:
+        if kind == Msg.FALLBACK:
+            attempt.agent_rank = group
+        if kind != Msg.WELCOME:
+            return False
+        core, welcome = self.core, decode_welcome(body)
+        attempt.welcome = welcome
+        if not core.connected:
+            return True
+        attempt.probe = Probe(core.groups_in_use() if attempt.is_return else self._stalls.suspects)
+        for message in attempt.probe.messages(welcome.role, core.unused_request(), int(attempt.limit_s * 1000)):
+            send(*message)
+        return False
+
+    def _has_passed(self, attempt: Attempt, probe: Probe) -> bool:
+        if attempt.is_return:
+            return probe.is_flawless and (attempt.host, attempt.agent_rank) in self._plan.preferred()
+        return not probe.served.isdisjoint(self._stalls.stalled(self.core.clock()))
+
+    # The connection.
+
+    def _adopt(self, attempt: Attempt, peer: str) -> None:
+        """Start using the attempt's connection, which has replaced any other. Pass its backlog to the core next."""
+        assert attempt.welcome is not None
+        core = self.core
+        stalled = list(self._stalls.stalled(core.clock()))
+        if core.connected:
+            why = "it is preferred" if attempt.is_return else f"the last router did not serve the groups {stalled}"
+            self.log(logging.INFO if attempt.is_return else logging.WARNING, "moving to %s: %s", peer, why)
+            core.stop(f"moved to {peer}: {why}")
+            # A request that is still on its way through the last router makes its group send events there.
+            core.after(RESULT_MS, core.query_tickets)
+        self._plan.connected(attempt)
+        core.on_work = None
+        self._connected(attempt.welcome, peer)
+        if attempt.probe is not None:
+            self._stalls.moved(attempt.probe.served, core.clock())
+        if not self._stalls.stalled(core.clock()):
+            self._plan.settle()
+        self._schedule_return()
+        self._wake_dialer()
+
+    def _connected(self, welcome: Welcome, peer: str) -> None:
+        self.core.finds_deadlocks = welcome.finds_deadlocks
+        self.core.local_refusals.is_accepted = welcome.counts_refusals
+        self.core.start(welcome.tenant, welcome.signing_key, welcome.role, welcome.prefix)
+        self.core.local_refusals.report(self.core)
+        self._refusal = None
+        self.log(logging.INFO, "connected to %s", peer)
+        self._tell_listeners(connected=True)
+
+    def _disconnected(self, peer: str, why: str) -> None:
+        core = self.core
+        if not core.connected:
+            return
+        core.stop(f"{peer}: {why}")
+        self.log(logging.WARNING, "lost the connection to %s: %s", peer, why)
+        self._tell_listeners(connected=False)
+        self._plan.disconnected(core.clock() / 1000)
+        spread_ms = 0.0
+        if not core.needs_connection:
+            spread_ms = min(core.shortest_lease_ms(list(core.groups)) / SPREAD_PART, SPREAD_MS_MAX)
+            core.on_work = self._end_spread
+        self._spread_until_s = (core.clock() + spread_ms * core.rng.random()) / 1000
+        self._wake_dialer()
+
+    def _end_spread(self) -> None:
+        self.core.on_work, self._spread_until_s = None, -inf
+        self._wake_dialer()

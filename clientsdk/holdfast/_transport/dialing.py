@@ -1,0 +1,192 @@
+"""Decides which router a client dials next, when, and for how long. This module does no I/O.
+
+Attempts overlap, as in Happy Eyeballs (RFC 8305): a slow one keeps its place in the router's queue while the next
+router is tried.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from math import inf
+from random import Random
+from typing import Final
+
+from holdfast._transport.url import Address
+from holdfast.core._stalls import Probe
+from holdfast.protocol.messages import Welcome
+
+DIAL_S: Final = 5.0
+DIAL_S_MAX: Final = 20.0
+"""The longest time limit for an attempt. The limit starts at ``DIAL_S``, and doubles after each timeout."""
+STAGGER_S: Final = 0.5
+STAGGER_S_MAX: Final = 2.5
+"""The longest head start of an attempt over the next one. It starts at ``STAGGER_S``, and grows with each attempt."""
+GROWTH: Final = 1.4
+RETRY_S: Final = 0.02
+RETRY_S_MAX: Final = 1.0
+"""The longest pause after an attempt has failed, once every address has been tried."""
+SEARCH_S: Final = 0.25
+SEARCH_S_MAX: Final = 15.0
+"""The longest interval between probes for a stalled group. It starts at ``SEARCH_S``, so six probes begin in 3 s."""
+RELAXED: Final = 4
+"""The factor by which probes slow down once every address has had one, unless a lease is about to expire."""
+ATTEMPTS_MAX: Final = 10
+
+Host = tuple[str, int]
+"""A host name and port from the URL. Port 0 means that the name is the agent's socket path."""
+
+
+@dataclass(slots=True, eq=False)
+class Attempt:
+    """A connection that is being opened or probed."""
+
+    host: Host
+    turn: int
+    """See :attr:`holdfast.protocol.messages.Hello.turn`."""
+    limit_s: float
+    deadline_s: float
+    is_return: bool
+    """Whether this is an attempt to return to a preferred router."""
+    cancel: Callable[[], object] = lambda: None
+    """The transport's function that ends the attempt and closes its connection."""
+    agent_rank: int = 0
+    """The position of the router in the agent's URL, if this is a tunnel and that order is fixed."""
+    welcome: Welcome | None = None
+    probe: Probe | None = None
+    backlog: list[tuple[int, int, int, bytes]] = field(default_factory=list)
+    """The messages that the core receives if the client moves to this connection."""
+
+
+class DialPlan:
+    """The attempts of one client. Times are in seconds."""
+
+    def __init__(self, address: Address, rng: Random) -> None:
+        self._rng = rng
+        self._ranking = address.ways if address.is_ordered else []
+        self.hosts = address.ways
+        """The hosts in the order in which they will be tried."""
+        if not address.is_ordered:
+            rng.shuffle(self.hosts)
+            self.hosts.sort(key=lambda host: host[1] != 0)
+        self._addresses: dict[Host, list[str]] = {}
+        """The addresses of each host that has been resolved, in the order in which they will be tried."""
+        self.attempts: list[Attempt] = []
+        self._current: Attempt | None = None
+        self._limit_s = DIAL_S
+        self._count = 0
+        """The number of attempts since the client last had a router that served it."""
+        self._returns = 0
+        self._begun_s = self._paused_until_s = -inf
+
+    # When to begin the next attempt.
+
+    def dial_due_s(self) -> float:
+        """Return when a client without a connection begins its next attempt."""
+        pending = [attempt for attempt in self.attempts if attempt.welcome is None]
+        if not pending:
+            return self._paused_until_s
+        stagger_s = STAGGER_S * GROWTH ** (len(pending) - 1)
+        if self._free_host() is None:
+            stagger_s *= 2  # A second attempt at one address helps only if that is a balancer.
+        elif not pending[-1].host[1]:
+            stagger_s = STAGGER_S_MAX  # The agent is trying the routers itself.
+        begun_s = pending[-1].deadline_s - pending[-1].limit_s
+        return max(begun_s + min(stagger_s, STAGGER_S_MAX), self._paused_until_s)
+
+    def search_due_s(self, stalled_s: float, *, is_urgent: bool) -> float:
+        """Return when to probe the next router for a group that stalled at ``stalled_s``."""
+        if self._begun_s < stalled_s:
+            return self._begun_s + SEARCH_S
+        interval_s = SEARCH_S + (GROWTH - 1) * (self._begun_s - stalled_s)
+        if is_urgent:
+            return self._begun_s + min(interval_s, STAGGER_S_MAX)
+        return self._begun_s + min(interval_s * (RELAXED if self._has_tried_all() else 1), SEARCH_S_MAX)
+
+    def _width(self, host: Host) -> int:
+        return len(self._addresses.get(host, ())) or 1
+
+    def _has_tried_all(self) -> bool:
+        return self._count >= sum(map(self._width, self.hosts))
+
+    def _free_host(self) -> Host | None:
+        """Return the first host that has an address without an attempt."""
+        busy = [attempt.host for attempt in self.attempts]
+        return next((host for host in self.hosts if busy.count(host) < self._width(host)), None)
+
+    # Attempts.
+
+    def begin(self, now_s: float) -> Attempt:
+        """Add an attempt at the next host."""
+        host = self._free_host() or self.hosts[0]
+        self._move_last(host)
+        turn = self._count + (self._current is not None)
+        self._count += 1
+        self._begun_s = now_s
+        return self._add(Attempt(host, turn, self._limit_s, now_s + self._limit_s, is_return=False))
+
+    def begin_return(self, now_s: float) -> Attempt:
+        """Add an attempt at the next of the :meth:`preferred` routers."""
+        preferred = self.preferred()
+        host, turn = preferred[self._returns % len(preferred)]
+        self._returns += 1
+        return self._add(Attempt(host, turn, DIAL_S, now_s + DIAL_S, is_return=True))
+
+    def _add(self, attempt: Attempt) -> Attempt:
+        if len(self.attempts) >= ATTEMPTS_MAX:
+            self.cancel(self.attempts[0])
+        self.attempts.append(attempt)
+        return attempt
+
+    def _move_last(self, host: Host) -> None:
+        self.hosts.remove(host)
+        self.hosts.append(host)
+
+    def choose(self, host: Host, found: list[str]) -> str:
+        """Return the address to dial, given the result of a lookup: a new one, or the least recently tried."""
+        known = [address for address in self._addresses.get(host, ()) if address in found]
+        first, *others = [address for address in found if address not in known] + known
+        self._addresses[host] = [*others, first]
+        return first
+
+    def cancel(self, attempt: Attempt) -> None:
+        self.attempts.remove(attempt)
+        attempt.cancel()
+
+    def failed(self, attempt: Attempt, now_s: float, pause_s: float) -> None:
+        """End an attempt. A client without a connection waits at least ``pause_s`` before it begins another."""
+        self.cancel(attempt)
+        if now_s >= attempt.deadline_s and not attempt.is_return:
+            self._limit_s = max(self._limit_s, min(2 * attempt.limit_s, DIAL_S_MAX))
+        elif self._has_tried_all():
+            pause_s += min(RETRY_S * 2 ** min(self._count, 10), RETRY_S_MAX) * self._rng.random()
+        self._paused_until_s = max(self._paused_until_s, now_s + pause_s)
+
+    # The connection.
+
+    def connected(self, attempt: Attempt) -> None:
+        self.attempts.remove(attempt)
+        self._current, self._returns = attempt, 0
+
+    def settle(self) -> None:
+        """End the search, because the connected router serves the client."""
+        for attempt in [attempt for attempt in self.attempts if not attempt.is_return]:
+            self.cancel(attempt)
+        self._count, self._limit_s = 0, DIAL_S
+        self.hosts = list(self._ranking or self.hosts)
+        if self._current is not None:
+            self._move_last(self._current.host)
+
+    def disconnected(self, now_s: float) -> None:
+        self._current = None
+        self._paused_until_s = now_s + RETRY_S * self._rng.random()
+        if not self._count:
+            self.hosts = list(self._ranking or self.hosts)
+
+    def preferred(self) -> list[tuple[Host, int]]:
+        """Return the host and the turn of each router that comes before the connected one in a fixed order."""
+        current = self._current
+        if current is None:
+            return []
+        hosts = self._ranking[: self._ranking.index(current.host)] if self._ranking else []
+        return [*((host, 0) for host in hosts), *((current.host, turn) for turn in range(current.agent_rank))]

@@ -1,0 +1,175 @@
+"""Decides when a client looks for another router, and which router it moves to.
+
+A group is *stalled* if the client needs it, has had no result from it for a while, and the router does not report that
+the group responds. The transport then sends a :class:`Probe` to other routers, and keeps its connection until one of
+them passes. If the group is really down, none does, and the client's other groups are not disturbed.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Iterable
+from dataclasses import dataclass
+from math import inf
+from typing import Final
+
+import msgspec
+
+from holdfast.protocol.errors import Code
+from holdfast.protocol.frames import Kind, OperationBatch, encode
+from holdfast.protocol.messages import META_GROUP, NO_NEW_WORK, Msg, Refusal, Request, decode_unserved
+from holdfast.protocol.tenants import KeyRole
+
+RESULT_MS: Final = 1000.0
+"""The time without a result after which the client pings its router. A result takes three or four round trips."""
+PONG_MS: Final = 500.0
+"""The time after that ping at which the group counts as stalled."""
+REPORT_MS: Final = 4000.0
+"""The ping interval while the client expects events. Only a PONG shows that the router cannot receive them."""
+NEEDED_MS: Final = 6000.0
+"""The time for which a group stays suspect after the client has last needed it."""
+PATIENCE_MAX: Final = 8
+
+
+@dataclass(slots=True)
+class Suspect:
+    """A group from which a result is overdue, or will be."""
+
+    ping_ms: float
+    """The time of the next ping."""
+    needed_ms: float
+    stalled_ms: float = inf
+    """The time from which the group counts as stalled. The first ping sets it, so a paused client blames no router."""
+    patience: int = 1
+    """The factor for ``RESULT_MS``. It doubles with each move that brings no result, as on a link that is just slow."""
+
+
+class Stalls:
+    """Tracks the groups that the connected router does not serve. ``on_change`` is called while any is stalled."""
+
+    def __init__(self, on_change: Callable[[], None]) -> None:
+        self._on_change = on_change
+        self.suspects: dict[int, Suspect] = {}
+        self._pinged_ms = 0.0
+        self._has_roles = False
+
+    def stalled(self, now_ms: float) -> dict[int, float]:
+        """Return the stalled groups, each with the time at which it stalled."""
+        return {
+            group: suspect.stalled_ms
+            for group, suspect in self.suspects.items()
+            if suspect.stalled_ms <= now_ms < suspect.needed_ms + NEEDED_MS
+        }
+
+    def suspect(self, groups: Iterable[int], now_ms: float) -> None:
+        """Record that the client is waiting for these groups."""
+        for group in groups:
+            self.suspects.setdefault(group, Suspect(now_ms + RESULT_MS, now_ms)).needed_ms = now_ms
+
+    def clear(self, group: int) -> None:
+        """Record that the router serves the group."""
+        suspect = self.suspects.pop(group, None)
+        if suspect is not None and suspect.stalled_ms != inf:
+            self._on_change()
+
+    # Input from the connection.
+
+    def connected(self, now_ms: float) -> None:
+        """Start on a new connection. Stalled groups stay so, because this router may be no better than the last."""
+        self._pinged_ms, self._has_roles = now_ms, False
+        self.suspects = {group: self.suspects[group] for group in self.stalled(now_ms)}
+        for suspect in self.suspects.values():
+            suspect.ping_ms = now_ms + RESULT_MS
+
+    def moved(self, served: Collection[int], now_ms: float) -> None:
+        """Give the new router time to respond, because its probe has reached these groups."""
+        before, self.suspects = self.suspects, {}
+        for group in before:
+            if group in served:
+                patience = min(2 * before[group].patience, PATIENCE_MAX)
+                self.suspects[group] = Suspect(now_ms + patience * RESULT_MS, -inf, patience=patience)
+
+    def refused(self, group: int, refusal: Refusal, now_ms: float, *, is_busy: bool) -> None:
+        """Handle a rejected request. ``is_busy`` is whether other requests to the group are still in flight."""
+        if refusal == NO_NEW_WORK:
+            self.suspect([META_GROUP], now_ms)
+        elif refusal.code in (Code.UNAVAILABLE, Code.OUTCOME_UNKNOWN):
+            self.suspect([group], now_ms)
+            return
+        if not is_busy:
+            self.clear(group)
+
+    def led(self, groups: Iterable[int]) -> None:
+        """Handle an announcement of leaders. The first on a connection may name leaders that the router has lost."""
+        if self._has_roles:
+            for group in groups:
+                self.clear(group)
+        self._has_roles = True
+
+    def reported(self, body: bytes, listening: Collection[int], now_ms: float) -> None:
+        """Handle a PONG. ``listening`` has the groups from which the client expects events."""
+        if not body:
+            return  # Routers before level 6 report nothing.
+        unserved = decode_unserved(body)
+        self.suspect([group for group in unserved if group in listening], now_ms)
+        for group, suspect in list(self.suspects.items()):
+            # The router cannot have noticed yet that a recent request gets no response.
+            if suspect.stalled_ms != inf and group not in unserved:
+                self.clear(group)
+
+    # Time.
+
+    def advance(self, now_ms: float, *, is_listening: bool) -> bool:
+        """Run the timers, and return whether the client must ping its router now."""
+        must_ping = is_listening and now_ms >= self._pinged_ms + REPORT_MS
+        for group, suspect in list(self.suspects.items()):
+            if now_ms >= suspect.needed_ms + NEEDED_MS:
+                self.clear(group)
+            elif now_ms >= suspect.ping_ms:
+                must_ping = True
+                suspect.ping_ms = now_ms + REPORT_MS
+                suspect.stalled_ms = min(suspect.stalled_ms, now_ms + PONG_MS)
+        if must_ping:
+            self._pinged_ms = now_ms
+        if self.stalled(now_ms):
+            self._on_change()
+        return must_ping
+
+    def next_due_ms(self, now_ms: float) -> float:
+        times = (due_ms for each in self.suspects.values() for due_ms in (each.ping_ms, each.stalled_ms))
+        return min((due_ms for due_ms in times if due_ms > now_ms), default=inf)
+
+
+class Probe:
+    """Finds out which of ``groups`` a router serves, over a connection that the client does not use yet.
+
+    A lock group must respond to a read, because a router needs seconds to notice that it is cut off. The read names no
+    client, so the group keeps sending events over the current connection. For the meta group, the PONG decides.
+    """
+
+    def __init__(self, groups: Iterable[int]) -> None:
+        self.groups = sorted(groups)
+        self.served: set[int] = set()
+        self.unserved: list[int] | None = None
+        """The groups that the router's PONG has listed, or None before it arrives."""
+
+    def messages(self, role: str, request: int, limit_ms: int) -> list[tuple[int, int, int, bytes]]:
+        """Return the messages to send, for an API key with this role."""
+        kind = Kind.GET if role == KeyRole.READ else Kind.TICKETS  # TICKETS has priority, as a renewal has.
+        batch = OperationBatch(0, 0, bytes([kind]), [0], [""], [0], [0], [0], [0], {})
+        body = encode(Request(limit_ms, msgspec.Raw(encode(batch))))
+        reads = [(int(Msg.READ), group, request, body) for group in self.groups if group != META_GROUP]
+        return [(int(Msg.PING), 0, 0, b""), *reads]
+
+    def receive(self, kind: int, group: int, body: bytes) -> None:
+        """Handle an ANSWERS or a PONG."""
+        if kind == Msg.ANSWERS:
+            self.served.add(group)
+            return
+        self.unserved = decode_unserved(body) if body else []
+        if body and META_GROUP not in self.unserved:
+            self.served.add(META_GROUP)
+
+    @property
+    def is_flawless(self) -> bool:
+        """Whether every group has responded, and the router reports no problem with any other."""
+        return self.unserved == [] and self.served.issuperset(self.groups)
