@@ -27,8 +27,9 @@ from holdfast.protocol.relay import (
 )
 from holdfast.protocol.stream import Connection
 
-GATHER_S: Final = 1.0
-"""The default time for which a router waits for the responses of the others."""
+GATHER_S: Final = 2.0
+"""The default time for which a router waits for the responses of the others. A query crosses two links, or four if both
+routers' connections are forwarded, and a large response needs several round trips."""
 RESPONDING_MAX: Final = 1024
 """The number of queries for which coroutine handlers may run at once. Further queries fail."""
 

@@ -25,7 +25,8 @@ from .sdk.connection import ClientConnection
 Amounts = tuple[int, int, int]
 """A tenant's numbers of held locks, waiting acquires and sessions."""
 
-STATUS_TIMEOUT_S = 1.0
+STATUS_TIMEOUT_S = 1.5
+"""The time for which a router waits for a server's status. Clients wait 3 s, including their handshake."""
 STATUS_INTERVAL_S = 0.1
 """The minimum time between the starts of two collections, which limits how often nodes are queried."""
 ROUTER_STATUS: Final[Query[bool, dict[str, Any]]] = Query("status", bool, dict[str, Any])

@@ -34,7 +34,7 @@ from .peers import Peers, Query
 SCRAPES_MAX: Final = 256
 SCRAPES_PER_TENANT_MAX: Final = 8
 """The number of scrapes that may be in flight on one router, in total and for one tenant."""
-NODE_TIMEOUT_S: Final = 1.0
+NODE_TIMEOUT_S: Final = 2.0
 
 _USED: Final = ("held", "waiters", "sessions")
 _TOTALS_BOUNDS_S: Final = tuple(bound / 1000 for bound in TOTALS_BOUNDS_MS)

@@ -76,9 +76,12 @@ from holdfast.protocol.tenants import Principal, Tenant
 from ..admission.limiter import AdminLimiter
 from ..conversions import Conversions
 from ..meta.client import NO_SLOT, InternalClient, MetadataClient, Place, detail_of, has_left, read_lock
+from ._fan_out import call_each
 from .ordering import ordered_locks, ordered_sessions
 
 ASK_S: Final = 5.0
+FILL_S: Final = 5.0
+"""The time after which a page of a list is returned with a cursor, instead of being filled from further groups."""
 CONTENDED_S: Final = 2.0
 EARLIER_GROUP_S: Final = 1.0
 """The timeout for reading past holds from a group that may have had a name before."""
@@ -242,6 +245,8 @@ class LockAdmin:
         """
         found: list[T] = []
         cursor, limit, size = request.cursor, _page(request.limit), 0
+        clock = asyncio.get_running_loop().time
+        deadline = clock() + FILL_S
         while True:
             group, inner = self._at(cursor)
             try:
@@ -253,7 +258,7 @@ class LockAdmin:
             found += rows
             size += sum(map(size_of, rows))
             cursor = self._next(group, inner)
-            if inner or not cursor or size >= limit:
+            if inner or not cursor or size >= limit or clock() >= deadline:
                 return found, cursor
 
     async def break_lock(
@@ -360,17 +365,12 @@ class LockAdmin:
         return Done(request.session)
 
     async def _register_everywhere(self, tenant: int) -> tuple[dict[int, int], HoldfastError | None]:
-        """Register a client in every group, and return the client numbers by group together with the last error, if
+        """Register a client in every group, and return the client numbers by group together with the first error, if
         any.
 
         The error is raised if no registration succeeded.
         """
-        mine, trouble = {}, None
-        for group in self._groups():
-            try:
-                mine[group] = await self._register(group, tenant)
-            except HoldfastError as error:
-                trouble = error
+        mine, trouble = await call_each(self._groups(), lambda group: self._register(group, tenant))
         if trouble is not None and not mine:
             raise trouble
         return mine, trouble
@@ -382,12 +382,10 @@ class LockAdmin:
 
         If some groups are missing from ``clients``, ``trouble`` is the error that prevented registering a client there.
         """
-        known = False
-        for group, client in clients.items():
-            try:
-                known = await self._do(group, tenant, client, Kind.END, options) == Status.OK or known
-            except HoldfastError as error:
-                trouble = error
+        statuses, error = await call_each(
+            list(clients), lambda group: self._do(group, tenant, clients[group], Kind.END, options)
+        )
+        known, trouble = Status.OK in statuses.values(), error or trouble
         if trouble is not None and known:
             raise OutcomeUnknown(
                 f"the session was ended in some groups and may still exist in others: {trouble}; try again"

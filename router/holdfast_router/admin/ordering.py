@@ -6,7 +6,6 @@ an incident. The request fails only if no group can be read.
 
 from __future__ import annotations
 
-import asyncio
 import re
 import time
 from collections.abc import Awaitable, Callable
@@ -16,9 +15,11 @@ from typing import Any, Final, NamedTuple, TypeVar
 
 from msgspec.structs import replace
 
-from holdfast.protocol.errors import HoldfastError, InvalidArgument
+from holdfast.protocol.errors import InvalidArgument
 from holdfast.protocol.frames import LockView, Options, RankedPage, Ranking, SessionPage, SessionView, encode
 from holdfast.protocol.limits import LIST_PAGE_MAX
+
+from ._fan_out import call_each
 
 READS_MAX = 100  # not Final, so that tests can lower it
 """The most reads of one group for one page. They cover about a million locks."""
@@ -127,16 +128,7 @@ def _id_of(part: tuple[int, SessionView]) -> bytes:
 
 async def _of_each(groups: list[int], read: Callable[[int], Awaitable[T]]) -> dict[int, T]:
     """Read all groups at once, and return the results of those that responded. Raise if none did."""
-    found: dict[int, T] = {}
-    errors: list[HoldfastError] = []
-
-    async def attempt(group: int) -> None:
-        try:
-            found[group] = await read(group)
-        except HoldfastError as error:
-            errors.append(error)
-
-    await asyncio.gather(*map(attempt, groups))
-    if errors and not found:
-        raise errors[0]
-    return dict(sorted(found.items()))
+    found, error = await call_each(groups, read)
+    if error is not None and not found:
+        raise error
+    return found

@@ -144,7 +144,7 @@ class UsageAdmin:
 
     async def _read_reported(self, tenants: list[int], lease: int = 0) -> tuple[list[Reported], Gathered[bool]]:
         """Make all routers report, so that callers see their latest requests, and then read the sum of all reports."""
-        routers = await self._peers.gather(_REPORT, tenants)
+        routers = await self._peers.gather(_REPORT, tenants, TRY_S)
         if not next(iter(routers.responses.values())):
             raise Unavailable(_incomplete(META_GROUP, "it did not store this router's report"))
         return await self._read(META_GROUP, tenants, Reported, lease), routers

@@ -49,6 +49,8 @@ from .traces import ClusterTraces, TraceQuery
 
 PAGES_LOOKED_AT: Final = 10
 """The number of lock list pages that one request scans for waiters or recipes."""
+SCAN_S: Final = 8.0
+"""The time after which such a scan starts no further page. The browser waits 20 s."""
 AWAITED_SHOWN: Final = 50
 NEW_S: Final = 60
 """The age up to which a tenant's charts include the failures from before this router first queried the groups."""
@@ -230,6 +232,7 @@ class Console:
     async def _scan(self, caller: Caller, asked: _Awaited, cursor: str) -> tuple[list[admin.LockDetail], str]:
         """Return the next pages of the lock list, and the cursor after them. Each page is charged."""
         locks: list[admin.LockDetail] = []
+        deadline = monotonic() + SCAN_S
         for pages in range(PAGES_LOOKED_AT):
             listed = admin.ListLocks(asked.tenant, asked.prefix, cursor, LIST_PAGE_MAX)
             try:
@@ -241,7 +244,7 @@ class Console:
             assert isinstance(page, admin.LockList)
             locks += page.locks
             cursor = page.cursor
-            if not cursor:
+            if not cursor or monotonic() >= deadline:
                 break
         return locks, cursor
 

@@ -37,7 +37,7 @@ from .records import DEADLOCKS_MAX, HOLDS_SHOWN_MAX, WAITERS_SHOWN_MAX, Confirme
 from .reports import Caller, Report, TenantReports
 
 ROUND_S: Final = 1.0
-READ_S: Final = 1.0
+READ_S: Final = 2.0
 NAMES_MAX: Final = 256
 """The largest number of a tenant's locks that a router reads in one round."""
 BYTES_PER_OPERATION: Final = 4096
@@ -146,9 +146,12 @@ class Deadlocks:
 
     async def _watch(self, tenant: int) -> None:
         suspicions: _Suspicions = {}
+        started_at = self._clock()
         try:
             while True:
-                await asyncio.sleep(ROUND_S)
+                # A slow round shortens the pause, or a deadlock would count as ended between two confirmations.
+                await asyncio.sleep(max(started_at + ROUND_S - self._clock(), ROUND_S / 2))
+                started_at = self._clock()
                 if not self._local(tenant):
                     return
                 suspicions = await self._round(tenant, suspicions)

@@ -19,7 +19,7 @@ from .client import TRY_S, InternalClient
 from .directory import Directory
 
 LAST_REPORT_S: Final = 1.0
-"""The timeout for the final report when the router shuts down."""
+"""The timeout for each final report when the router shuts down."""
 
 log = logging.getLogger("holdfast.router")
 
@@ -46,28 +46,38 @@ class KeyReporter:
         self._task = asyncio.create_task(self._run(), name="report API key usage")
 
     async def _run(self) -> None:
+        clock = asyncio.get_running_loop().time
+        started_at = clock()
         while True:
-            await asyncio.sleep(REPORT_EVERY_MS / 1000)
+            # Reported rates expire, so slow reports must not lengthen the interval.
+            await asyncio.sleep(started_at + REPORT_EVERY_MS / 1000 - clock())
+            started_at = clock()
             self._meters.tick(self._directory.key, self._directory.tenants)
             # A failed report is resent in the next round, and the watchdog logs that the meta group is unreachable.
             with contextlib.suppress(HoldfastError):
                 await self.report(self._meters.tenants, TRY_S)
 
     async def report(self, tenants: Iterable[int], wait_s: float) -> None:
-        """Report the usage of ``tenants`` and wait until the meta group has stored it. Raise an error if that fails."""
+        """Report the usage of ``tenants`` and wait until the meta group has stored it. Raise an error if that fails.
+
+        ``wait_s`` applies to each of the reports that the usage needs. Other callers take turns between them.
+        """
         level = next((role.level for role in self._roles() if role.group == META_GROUP), None)
         left = list(tenants) if level is not None else []
         try:
-            async with asyncio.timeout(wait_s), self._sending:
-                await self._send()
-                while parts := self._take(left):
+            while True:
+                async with asyncio.timeout(wait_s), self._sending:
+                    await self._send()
+                    parts = self._take(left)
                     # Usage from before the upgrade to this level is discarded, as it is in the lock groups.
-                    if level is not None and level >= COORDINATING:
+                    if parts and level is not None and level >= COORDINATING:
                         if level < HARDENED:
                             parts = [TenantReport(part.tenant, part.rate, part.keys) for part in parts]
                         self._seq += 1
                         self._unanswered = RouterReport(self._identity, self._seq, parts)
                         await self._send()
+                if not left:
+                    return
         except TimeoutError:
             raise Unavailable("the meta group did not respond in time") from None
 

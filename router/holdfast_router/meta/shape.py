@@ -24,7 +24,7 @@ from ..dispatch.groups import Groups
 from ..dispatch.nodes import NodeConnections
 from .directory import Directory
 
-RESPONSE_S: Final = 1.0
+RESPONSE_S: Final = 2.0
 """The timeout for the response of the controller's node."""
 NOTICE_S: Final = 2.0
 """The time for which the response to a change waits until the controller's view includes that change."""

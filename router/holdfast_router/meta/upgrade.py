@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Awaitable, Iterable
 from typing import Final
 
 import msgspec
@@ -58,13 +59,13 @@ class Upgrade:
         # First record on every node's disk that the new level is required, because an older release would skip log
         # entries that it does not understand.
         first, *others = nodes
-        _check(await self._ask(first, Msg.REQUIRE, 0))
+        await self._require(first)
         try:
-            for node in others:
-                _check(await self._ask(node, Msg.REQUIRE, 0))
+            await _complete(map(self._require, others))
+            await _complete(self._rise(group) for group in sorted(self._groups.leaders) if group != META_GROUP)
             # The meta group is raised last, so that its level shows what all groups have reached.
-            for group in sorted(self._groups.leaders, key=lambda group: (group == META_GROUP, group)):
-                await self._rise(group)
+            if META_GROUP in self._groups.leaders:
+                await self._rise(META_GROUP)
         except HoldfastError as error:
             raise OutcomeUnknown(
                 f"the upgrade was started but did not finish: {error}; run it again to continue"
@@ -74,8 +75,9 @@ class Upgrade:
     async def _nodes(self) -> dict[int, _Node]:
         """Return the status of every node, after checking that all servers support the newest level."""
         found: dict[int, _Node] = {}
-        for number in sorted(self._node_connections.addresses):
-            status = await self._node_connections.status(number, ANSWER_S)
+        numbers = sorted(self._node_connections.addresses)
+        statuses = await asyncio.gather(*(self._node_connections.status(number, ANSWER_S) for number in numbers))
+        for number, status in zip(numbers, statuses, strict=True):
             if status is None:
                 raise Unavailable(f"node {number} does not respond: an upgrade needs all nodes to be running")
             node = found[number] = msgspec.convert(status, _Node)
@@ -86,6 +88,10 @@ class Upgrade:
             if node.older:
                 raise Conflict(f"{node.older[0]} does not know level {NEWEST}: install this release there first")
         return found
+
+    async def _require(self, node: int) -> None:
+        if refusal := await self._ask(node, Msg.REQUIRE, 0):
+            raise refusal.error()
 
     async def _rise(self, group: int) -> None:
         try:
@@ -104,6 +110,8 @@ class Upgrade:
             return Refusal(Code.OUTCOME_UNKNOWN, f"node {node} does not respond")
 
 
-def _check(refusal: Refusal | None) -> None:
-    if refusal is not None:
-        raise refusal.error()
+async def _complete(steps: Iterable[Awaitable[None]]) -> None:
+    """Run the steps concurrently until all have ended, and then raise the first error."""
+    for error in await asyncio.gather(*steps, return_exceptions=True):
+        if error is not None:
+            raise error
