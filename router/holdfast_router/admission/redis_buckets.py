@@ -149,6 +149,10 @@ class RedisBuckets:
             if everything:
                 tell_at = now + TELL_EVERY_S
             rows = self._tokens.rows(everything)
+            if self._is_bypassed and self._tokens.idle:
+                # No batch calls Redis meanwhile, but the status must still show a failure.
+                async with asyncio.timeout(ANSWER_S_MAX):
+                    await self._call([_PROBE])
             for first in range(0, len(rows), ROWS_MAX):
                 some = rows[first : first + ROWS_MAX]
                 waited_s = self._clock() - self._tokens.waiting_since(some, now)
@@ -157,10 +161,12 @@ class RedisBuckets:
                 self._tokens.answered(some, answers)
 
     async def _pause(self, tell_at: float) -> None:
-        """Wait until a tenant urgently needs a Redis call, or until the next regular report is due."""
+        """Wait until a tenant urgently needs a Redis call, or until the next regular report or probe is due."""
         timer = None
         if not self._tokens.idle:
             timer = asyncio.get_running_loop().call_later(max(tell_at - self._clock(), 0.0), self._wake.set)
+        elif self._is_bypassed:
+            timer = asyncio.get_running_loop().call_later(PROBE_EVERY_S, self._wake.set)
         await self._wake.wait()
         self._wake.clear()
         if timer is not None:
@@ -195,6 +201,7 @@ class RedisBuckets:
     def _bypass(self, is_bypassed: bool) -> None:
         if is_bypassed != self._is_bypassed:
             self._is_bypassed = is_bypassed
+            self._wake.set()
             self._resume()
 
     def _resume(self) -> None:
