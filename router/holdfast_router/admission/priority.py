@@ -17,6 +17,7 @@ from collections import OrderedDict
 from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from math import inf
+from operator import attrgetter
 from typing import Final
 
 from holdfast.protocol.errors import Overloaded
@@ -102,6 +103,8 @@ class PriorityRequest:
     due: dict[int, _Lease] | None = None
     """The previous state of the leases that were due for renewal when the request was admitted. None until the request
     is admitted."""
+    needed: float = 0.0
+    """The number of tokens that the bucket must hold to admit the request, as of the last check."""
 
 
 class _Sender:
@@ -308,7 +311,7 @@ class PriorityBudgets:
         now = request.arrived = self._clock()
         budget = self._budgets[request.tenant]
         budget.assess(request, now)
-        needed = budget.tokens_needed(request, now)
+        needed = request.needed = budget.tokens_needed(request, now)
         if needed > budget.bucket.tokens:
             return (needed - budget.bucket.tokens) / budget.bucket.rate
         if needed > budget.least_needed - 1:
@@ -318,7 +321,7 @@ class PriorityBudgets:
 
     def wait(self, request: PriorityRequest) -> None:
         """Queue a request that was not admitted. If the queue is full, reject the requests that would wait longest."""
-        budget, now = self._budgets[request.tenant], self._clock()
+        budget = self._budgets[request.tenant]
         budget.waiting[request] = None
         budget.waiting_bytes += request.size_bytes
         self._waiting_bytes += request.size_bytes
@@ -326,9 +329,9 @@ class PriorityBudgets:
         if self._timer is None:
             self._timer = self._later(CHECK_EVERY_S, self._check)
         while self._waiting_bytes > ALL_WAITING_BYTES_MAX:
-            self._refuse_last(max(self._with_waiting, key=lambda each: each.waiting_bytes), now)
+            self._refuse_last(max(self._with_waiting, key=lambda each: each.waiting_bytes))
         while len(budget.waiting) > WAITING_MAX or budget.waiting_bytes > WAITING_BYTES_MAX:
-            self._refuse_last(budget, now)
+            self._refuse_last(budget)
 
     def answered(self, request: PriorityRequest, results: Sequence[int], more_excess: int = 0) -> None:
         """Refund the cost of a completed request's needed operations. ``more_excess`` is an extra charge for the rows
@@ -369,6 +372,7 @@ class PriorityBudgets:
             for request in budget.waiting:
                 if request.changes_at <= now:
                     budget.assess(request, now)
+                request.needed = budget.tokens_needed(request, now)
             self._serve(budget, now)
             for request in [request for request in budget.waiting if request.deadline <= now]:
                 self._refuse(budget, request)
@@ -390,8 +394,8 @@ class PriorityBudgets:
                 budget.admit(request, now)
                 request.decided(None)
 
-    def _refuse_last(self, budget: _Budget, now: float) -> None:
-        self._refuse(budget, max(reversed(budget.waiting), key=lambda each: budget.tokens_needed(each, now)))
+    def _refuse_last(self, budget: _Budget) -> None:
+        self._refuse(budget, max(reversed(budget.waiting), key=attrgetter("needed")))
 
     def _refuse(self, budget: _Budget, request: PriorityRequest) -> None:
         if request not in budget.waiting:

@@ -17,17 +17,18 @@ from google.protobuf.message import DecodeError, Message
 from google.protobuf.message_factory import GetMessageClass
 from msgspec.structs import replace
 
-from holdfast.errors import BadMessage, HoldfastError, InvalidArgument, Overloaded, Unauthenticated
-from holdfast.protocol.limits import BUSY_RETRY_MS
+from holdfast.errors import BadMessage, HoldfastError, InvalidArgument, Unauthenticated
 from holdfast.servers.connections import AddressLimit
 from holdfast.v1.admin_pb2 import BreakTenantLockRequest
 from holdfast.v1.locks_pb2 import AcquireRequest, BatchRequest, ForceReleaseRequest
 from holdfast.v1.recipes_pb2 import CampaignRequest, ClaimRequest, OnceRequest
 
+from .._turns import Turns
 from ..meta.directory import Directory, Gone
 from ..operations import Caller, Operations
 from ..operations.callers import uncancel
-from ..operations.request_limits import CallLimit
+from ..operations.request_limits import CallLimit, CallSlot
+from ..operations.requests import BATCH_OPERATIONS_MAX
 from ..traces.recent import Trace
 from ..traces.tracer import Tracer, log_answer, log_fields
 from .statuses import CODE, DETAILS, REQUEST_ID, code_of, details_of, message_of, status_of
@@ -36,6 +37,8 @@ LOOKS: Final = ("Get", "List", "Check", "Watch", "Observe")
 """The name prefixes of read-only RPCs."""
 PRIORITY_RPCS: Final = ("Release", "Renew", "KeepAlive", "End", "Done")
 """The RPCs that holders need in order to keep or release their locks."""
+_RESERVE_RPCS: Final = (*PRIORITY_RPCS, "Attach", "Batch")
+"""The RPCs that may use reserved call slots. Whether the last two have priority depends on their messages."""
 TAKING_RPCS: Final = ("Acquire", "ForceRelease", "Batch", "BreakTenantLock")
 """The RPCs that can take a lock away from its holder."""
 BEARER: Final = "bearer "
@@ -86,13 +89,13 @@ class Calls:
         call_limit: CallLimit,
         tracer: Tracer | None = None,
     ) -> None:
-        """Create the runner. ``address_limit`` limits the calls in flight per address, and ``call_limit`` per
-        tenant."""
+        """Create the runner. ``address_limit`` limits the rejected calls that wait for their first message, and
+        ``call_limit`` the authenticated calls."""
         self._operations = operations
         self._tracer = tracer or Tracer()
-        self._address_limit = address_limit
+        self._turns = Turns()
         self._call_limit = call_limit
-        self._rejected_calls = AddressLimit(STRANGERS_MAX, STRANGERS_PER_ADDRESS_MAX)
+        self._rejected_calls = address_limit
         self._under_way: dict[str, dict[asyncio.Task[Any], None]] = {}
         self._ended: dict[asyncio.Task[Any], HoldfastError] = {}
         self._writing: set[asyncio.Task[Any]] = set()
@@ -130,6 +133,8 @@ class Calls:
         return grpc.stream_unary_rpc_method_handler(self._unary(method, run), read, write)
 
     def _unary(self, method: MethodDescriptor, run: Unary) -> Callable[[Any, Context], Awaitable[Message]]:
+        names_field = next((name for name in ("operations", "names") if name in method.input_type.fields_by_name), "")
+
         async def handle(given: Any, context: Context) -> Message:
             message = None
             caller = trace = None
@@ -139,10 +144,13 @@ class Calls:
             try:
                 caller = self._caller(context)
                 trace = self._begin_trace(method, context, caller)
-                with self._noted(caller, priority=method.name in PRIORITY_RPCS):
+                with self._noted(caller, method) as (_, slot):
                     is_admitted = True
                     message = await first_of(context, MESSAGE_S)
-                    answer = await run(caller.heard(), message)
+                    if names_field:
+                        names = len(getattr(message, names_field))
+                        await self._turns.take(caller.tenant, min(names, BATCH_OPERATIONS_MAX))
+                    answer = await run(slot.restrict(caller).heard(), message)
                     # A caller whose deadline has passed gets no response, even if grpcio has not noticed yet.
                     caller.told(context.time_remaining() != 0)
                     return answer
@@ -166,9 +174,9 @@ class Calls:
             try:
                 caller = self._caller(context)
                 trace = self._begin_trace(method, context, caller)
-                with self._noted(caller, priority=method.name in PRIORITY_RPCS) as task:
+                with self._noted(caller, method) as (task, slot):
                     asked = each_readable(given) if method.client_streaming else await first_of(context, MESSAGE_S)
-                    async for message in run(caller.heard(), asked):
+                    async for message in run(slot.restrict(caller).heard(), asked):
                         self._writing.add(task)
                         try:
                             yield message
@@ -192,19 +200,16 @@ class Calls:
         return handle
 
     @contextmanager
-    def _noted(self, caller: Caller, *, priority: bool) -> Iterator[asyncio.Task[Any]]:
+    def _noted(self, caller: Caller, method: MethodDescriptor) -> Iterator[tuple[asyncio.Task[Any], CallSlot]]:
         task = asyncio.current_task()
         assert task is not None
         key = caller.principal.key
-        counted = self._address_limit.enter(caller.address)
-        if not counted and not priority:
-            self._operations.count_overloaded(caller.tenant)
-            raise Overloaded("too many calls are in flight from this address", BUSY_RETRY_MS)
+        priority, is_stream = method.name in _RESERVE_RPCS, method.server_streaming
         self._under_way.setdefault(key, {})[task] = None
         try:
             recent = self._operations.recent_callers.note("gRPC", caller)
-            with recent, self._call_limit.of(caller.tenant, priority=priority):
-                yield task
+            with recent, self._call_limit.of(caller.tenant, priority=priority, is_stream=is_stream) as slot:
+                yield task, slot
         except asyncio.CancelledError:
             error = self._ended.get(task)
             if error is None:
@@ -212,8 +217,6 @@ class Calls:
             uncancel()
             raise _CutOff(error) from None
         finally:
-            if counted:
-                self._address_limit.leave(caller.address)
             self._ended.pop(task, None)
             del self._under_way[key][task]
             if not self._under_way[key]:

@@ -18,7 +18,7 @@ from ..operations import Operations
 from ..operations.request_limits import CallLimit
 from ..traces.tracer import Tracer
 from .admin import AdminService
-from .calls import STRANGERS_MAX, Calls
+from .calls import STRANGERS_MAX, STRANGERS_PER_ADDRESS_MAX, Calls
 from .locks import LockService
 from .recipes import RecipeService
 from .sessions import SessionService
@@ -30,8 +30,6 @@ GRPC_METADATA_BYTES_MAX: Final = 16 << 10
 STREAMS_PER_CONNECTION_MAX: Final = 1000
 CALLS_MAX: Final = 10_000
 """The maximum number of authenticated calls in flight, including those that wait or watch."""
-CALLS_PER_ADDRESS_MAX: Final = 4_000
-"""The maximum number of authenticated calls per client address. grpcio can only limit connections in total."""
 HANDSHAKE_S: Final = 5
 """The time within which a connection must complete the HTTP/2 handshake, including TLS if it is enabled."""
 AGE_S: Final = 3600
@@ -86,7 +84,7 @@ class GrpcServer:
         calls = Calls(
             operations,
             directory,
-            AddressLimit(CALLS_MAX, CALLS_PER_ADDRESS_MAX),
+            AddressLimit(STRANGERS_MAX, STRANGERS_PER_ADDRESS_MAX),
             CallLimit(CALLS_MAX, operations.count_overloaded),
             tracer,
         )

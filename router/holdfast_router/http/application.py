@@ -20,14 +20,15 @@ from holdfast.errors import BadMessage, HoldfastError, Overloaded, Unavailable, 
 from holdfast.protocol.tenants import OPERATOR, Principal
 from holdfast.servers.telemetry.metrics import MEDIA_TYPE, Instruments
 
+from .._turns import Turns
 from ..meta.directory import Gone
 from ..operations import Caller, Operations
 from ..operations.callers import uncancel
 from ..operations.error_statuses import IdempotencyConflict
 from ..operations.holdings import Holding
-from ..operations.recipe_requests import Observe
+from ..operations.recipe_requests import Claim, Observe, Offer, Withdraw
 from ..operations.request_limits import CallLimit
-from ..operations.requests import HoldLock, Watch, takes_from_holder
+from ..operations.requests import Batch, HoldLock, Watch, takes_from_holder
 from ..operations.streams import Observing, Shown
 from ..traces.recent import Trace
 from ..traces.tracer import Tracer, log_answer
@@ -48,6 +49,7 @@ TenantPage = Callable[[Principal, str], Awaitable[bytes]]
 REQUESTS_MAX: Final = 16_384
 """The maximum number of requests in flight, including those that wait for a lock."""
 
+_WITH_SEVERAL_NAMES: Final = (Batch, Offer, Withdraw, Claim)
 _SHOWN: Final = [
     "ETag", "Idempotent-Replayed", "RateLimit", "RateLimit-Policy", "Retry-After", "WWW-Authenticate", "X-Request-Id",
 ]  # fmt: skip
@@ -107,6 +109,7 @@ class Application:
         self._first_answers = FirstAnswers(on_refused=operations.count_overloaded)
         self._holdings: dict[Holding, None] = {}
         self._call_limit = CallLimit(REQUESTS_MAX, operations.count_overloaded)
+        self._turns = Turns()
         self._under_way: dict[asyncio.Task[Any], str] = {}
         """The task of each request in flight, mapped to the id of its API key."""
         self._ended: dict[asyncio.Task[Any], HoldfastError] = {}
@@ -244,7 +247,7 @@ class Application:
             return Response(media_type=event_stream.MEDIA_TYPE, headers=events.headers)
         return events
 
-    def _held(self, request: Request, caller: Caller, holding: Holding, *, priority: bool) -> _Events:
+    def _held(self, request: Request, caller: Caller, holding: Holding) -> _Events:
         if self._is_closed:
             holding.end(hung_up=False)
             with after_a_change():
@@ -256,7 +259,7 @@ class Application:
             self._holdings.pop(holding, None)
             holding.end(hung_up=request.exchange.has_hung_up)
 
-        return _Events(self._streamed(request, caller, event_stream.held(holding), priority=priority), end)
+        return _Events(self._streamed(request, caller, event_stream.held(holding), priority=True), end)
 
     async def _streamed(
         self, request: Request, caller: Caller, events: AsyncGenerator[bytes, None], *, priority: bool = False
@@ -269,7 +272,7 @@ class Application:
         try:
             self._operations.caller(key_of(request))  # The API key may have been revoked in the meantime.
             recent = self._operations.recent_callers.note("HTTP", caller, is_new_request=False)
-            with recent, self._call_limit.of(caller.tenant, priority=priority):
+            with recent, self._call_limit.of(caller.tenant, priority=priority, is_stream=True):
                 async with aclosing(events) as pieces:
                     async for piece in pieces:
                         yield piece
@@ -298,8 +301,8 @@ class Application:
         trace, status = self._begin_trace(endpoint, request, caller) if wanted else None, 500
         try:
             recent = self._operations.recent_callers.note("HTTP", caller)
-            with recent, self._call_limit.of(caller.tenant, priority=endpoint.priority):
-                answer = await self._answered(endpoint, request, caller, task)
+            with recent, self._call_limit.of(caller.tenant, priority=endpoint.priority) as slot:
+                answer = await self._answered(endpoint, request, slot.restrict(caller), task)
             answer.add(responses.rate_limit(self._operations.rate_limit_status(caller)))
             status = answer.status_code
             return answer
@@ -337,12 +340,13 @@ class Application:
     ) -> Answer | _Events:
         asked: Struct | None = None
         is_copy = False
+        take_turn = partial(self._turns.take, caller.tenant) if endpoint.asked in _WITH_SEVERAL_NAMES else None
         try:
             if request.exchange.whole:
-                asked = await read_request(endpoint, request)
+                asked = await read_request(endpoint, request, take_turn)
             else:
                 with self._arriving.counted(caller.tenant, request):
-                    asked = await read_request(endpoint, request)
+                    asked = await read_request(endpoint, request, take_turn)
                 caller = caller.heard()
             if request.has(b"holdfast-process"):
                 caller = caller.described(request.field(b"holdfast-process").encode("latin-1").decode(errors="replace"))
@@ -357,7 +361,7 @@ class Application:
             work = endpoint.carry_out(self._operations, caller, asked)
             told = await (self._while_connected(request, task, work) if endpoint.waits else work)
             if isinstance(told, Holding):
-                return self._held(request, caller, told, priority=endpoint.priority)
+                return self._held(request, caller, told)
             answer = responses.answer(endpoint, request, told)
             return answer.when_written(caller.told) if caller.untold else answer
         except asyncio.CancelledError:

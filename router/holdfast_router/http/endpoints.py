@@ -112,7 +112,7 @@ class Endpoint:
     """True if a retry with the same Idempotency-Key gets the first response. A gate must check each retry, because it
     may have accepted a higher token in the meantime."""
     priority: bool = field(init=False)
-    """True for priority operations, which holders need in order to keep or release their locks."""
+    """True if a request may consist of priority operations, which holders need to keep or release their locks."""
     waits: bool = field(init=False)
     """True if the response can take a long time, for example because the request waits for a lock."""
 
@@ -121,7 +121,7 @@ class Endpoint:
         changes = self.method != "GET" and self.asked not in (ask.Get, ask.Check) and not self.streams
         object.__setattr__(self, "changes", changes)
         object.__setattr__(self, "replays", changes and self.asked is not recipe.PassGate)
-        object.__setattr__(self, "priority", has_priority(self.asked))
+        object.__setattr__(self, "priority", has_priority(self.asked) or self.asked is ask.Batch)
         object.__setattr__(self, "waits", self.asked in _WAITING)
 
     def is_taken_back(self, asked: Struct | None) -> bool:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import re
 from codecs import BOM_UTF8
-from collections.abc import Iterable
+from collections.abc import Awaitable, Callable, Iterable
 from difflib import get_close_matches
 from enum import EnumMeta
 from functools import cache
@@ -21,7 +21,7 @@ from starlette.types import Receive, Scope
 from holdfast.errors import BadMessage, InvalidArgument, TooLarge, Unauthenticated
 from holdfast.protocol.limits import BATCH_BYTES_MAX
 
-from ..operations.requests import Batch, Operation, complaint
+from ..operations.requests import BATCH_OPERATIONS_MAX, Batch, Operation, complaint
 from .connection import EXCHANGE, Exchange
 from .endpoints import Endpoint
 
@@ -89,9 +89,12 @@ async def read_body(request: Request, kind: type[S], bytes_max: int) -> S:
     return cast(S, _decode_body(await _body(request, bytes_max) or b"{}", kind))
 
 
-async def read_request(endpoint: Endpoint, request: Request) -> Struct:
+async def read_request(
+    endpoint: Endpoint, request: Request, take_turn: Callable[[int], Awaitable[None]] | None = None
+) -> Struct:
     """Decode the path, query and body into the endpoint's request type.
 
+    ``take_turn`` is awaited before the body is decoded, with the number of names that it may contain.
     Raises ``InvalidArgument``, ``BadMessage`` or ``TooLarge``, or ``HTTPException`` for HTTP-specific errors.
     """
     named = _query_of(request) if endpoint.query is not None else {}
@@ -100,6 +103,8 @@ async def read_request(endpoint: Endpoint, request: Request) -> Struct:
         for name in request.query.keys() & getattr(endpoint.body, "__struct_encode_fields__", ()):
             raise InvalidArgument(f"{name!r} belongs in the body, as JSON like {_LIKE}, not in the query")
     body = await _body(request) if endpoint.body is not None else b""
+    if take_turn is not None:
+        await take_turn(min(body.count(b",") + 1, BATCH_OPERATIONS_MAX))
     return put_together(endpoint, named, body, request.params)
 
 

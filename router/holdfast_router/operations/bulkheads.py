@@ -22,7 +22,7 @@ from ..dispatch.groups import Groups
 from .callers import Caller
 from .priority import within_budget
 from .recipe_requests import Claim, Finish, Offer, Withdraw
-from .request_limits import AdmissionGuard, kind_of
+from .request_limits import AdmissionGuard, charge_of, kind_of
 from .requests import Batch, Watch
 from .signed_text import RECEIPT, Receipt, TextSigner
 
@@ -33,10 +33,12 @@ DOWN_CALLS_MAX: Final = 256
 """The number of a tenant's requests that may wait for a group that is stalled, and for one that is down.
 
 A waiting request occupies one of the tenant's call slots. Further requests are rejected at once, so that slots remain
-available for the other groups.
+available for the other groups. Priority operations are counted separately, so that waiters cannot displace them.
 """
 STALLED_STREAMS_MAX: Final = 900
 """The number of a gRPC connection's 1,000 streams that may wait for stalled groups."""
+HOLDER_STREAMS: Final = 50
+"""The number of further streams that only priority operations may use."""
 _SPANNING: Final = FIRST_SPARE_LANE
 """The lane of batches that span groups. The lanes after it are for other requests without a group, by kind."""
 
@@ -57,9 +59,9 @@ class Bulkheads:
         self._signer = signer
         self._admission = admission
         self._budgets = budgets
-        self._waiting: Counter[tuple[int, int | str]] = Counter()
-        """The number of unfinished requests that arrived while their group was stalled, by tenant and group, and by
-        tenant and gRPC connection."""
+        self._waiting: Counter[tuple[int | str, ...]] = Counter()
+        """The number of unfinished requests that arrived while their group was stalled, by tenant, group and
+        priority, and by tenant and gRPC connection."""
 
     def admitted(self, caller: Caller, asked: Struct, carry_out: Callable[[], Awaitable[T]]) -> Awaitable[T]:
         """Admit the request and run ``carry_out``. The result raises ``Throttled``, ``Overloaded`` or ``Unavailable``
@@ -104,11 +106,12 @@ class Bulkheads:
     ) -> T:
         """Run a request that needs a stalled group. ``spans`` is true if it also has operations for other groups."""
         tenant, group = caller.tenant, dispatch.group
-        limits: dict[tuple[int, int | str], int] = {
-            (tenant, group): DOWN_CALLS_MAX if dispatch.is_down else STALLED_CALLS_MAX
+        _, is_priority = charge_of(asked)
+        limits: dict[tuple[int | str, ...], int] = {
+            (tenant, group, is_priority): DOWN_CALLS_MAX if dispatch.is_down else STALLED_CALLS_MAX
         }
         if caller.connection:
-            limits[tenant, caller.connection] = STALLED_STREAMS_MAX
+            limits[tenant, caller.connection] = STALLED_STREAMS_MAX + (HOLDER_STREAMS if is_priority else 0)
         if any(self._waiting[key] >= limit for key, limit in limits.items()):
             raise dispatch.turn_away(len(_operations_of(asked))).error()
         self._waiting.update(limits.keys())

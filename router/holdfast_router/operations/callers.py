@@ -32,6 +32,8 @@ class Caller(Struct, frozen=True):
     """The peer's address and port, if the caller's connection has a limited number of streams."""
     process: bytes = b""
     """The packed description that the caller has sent of its process."""
+    is_in_reserve: bool = False
+    """Whether the call has a reserved slot, in which only priority operations may run."""
 
     @property
     def tenant(self) -> int:

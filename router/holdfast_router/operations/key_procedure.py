@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from math import inf
 from typing import Final, Generic, TypeVar
 
@@ -18,7 +19,7 @@ from holdfast.core.client import ClientCore
 from holdfast.core.lease import ELSEWHERE_MS, GroupClient
 from holdfast.core.lock import Hold
 from holdfast.core.refusals import refusal
-from holdfast.errors import InvalidArgument, LockLost, LockTimeout, QuotaExceeded, VersionMismatch
+from holdfast.errors import InvalidArgument, LockLost, LockTimeout, QuotaExceeded, Unavailable, VersionMismatch
 from holdfast.protocol.frames import Kind, LockView, Options, Status
 from holdfast.protocol.levels import HARDENED
 from holdfast.protocol.limits import KEY_TTL_MS_MAX, METADATA_BYTES_MAX
@@ -93,21 +94,52 @@ class Procedure(Generic[T]):
                 return  # Another value would make no difference.
             self._run(KeyState(STRING, value, _GUESSED_TTL_MS, _GUESSED_DEADLINE), key.name)
 
-    async def finish(self, core: ClientCore, quotas: Quotas) -> None:
-        """Repeat the function until its write succeeds, or until it writes nothing to the real state."""
-        name = self.key.name
-        if name is None:
-            return
+    def may_be_from_holder(self) -> bool:
+        """Return whether a function that creates a free key could extend an existing one. ``SET NX`` cannot."""
+        if self.key.steps > PRIORITY_STEPS_MAX:
+            return False
+        key = Key(KeyState(STRING, b"", _GUESSED_TTL_MS, _GUESSED_DEADLINE), self.key.name)
+        with suppress(Exception):  # Only an error on the real state counts.
+            self._program(key)
+        return key.has_write or key.saw_value
+
+    def adopt(self, state: KeyState) -> None:
+        """Run the function on a state that was read for it."""
+        self._run_on_real(state, self._checked_name())
+
+    @property
+    def is_holders_write(self) -> bool:
+        """Whether the last run extends or deletes an existing key. Overwriting it or joining a set does not count."""
+        key, before = self.key, self.key.initial
+        if not self.has_write or before.type == NONE or key.steps > PRIORITY_STEPS_MAX:
+            return False
+        is_updated = key.saw_value and len(key.current_value) <= len(before.value)
+        return not key.exists or key.current_value == before.value or is_updated
+
+    def _checked_name(self) -> str:
+        name = self.key.name or ""
         check_name(name)
         check_permission(self._caller.principal, KeyRole.READ, name)
+        return name
+
+    async def finish(self, core: ClientCore, quotas: Quotas, *, as_holder: bool = False) -> None:
+        """Repeat the function until its write succeeds, or until it writes nothing to the real state.
+
+        With ``as_holder``, raise ``Unavailable`` instead of sending any other write than a holder's.
+        """
+        if self.key.name is None:
+            return
+        name = self._checked_name()
         if not self.has_write:
-            self._run_on_real(await _read(core, name), name)
+            self._run_on_real(await read_state(core, name), name)
         while self.has_write:
+            if as_holder and not self.is_holders_write:
+                raise Unavailable(f"key {name!r} changed while it was being extended: send the command again")
             try:
                 state = await self._write(core, name, quotas)
             except (InvalidArgument, QuotaExceeded):
                 # The function may write something else, or nothing, to the real state.
-                state = await _read(core, name)
+                state = await read_state(core, name)
                 if (state.revoked or state).version == self.key.initial.version:
                     raise
             if state is None:
@@ -144,7 +176,7 @@ class Procedure(Generic[T]):
         if status not in (Status.BUSY, Status.CHANGED):
             raise refusal(status, detail, name, None)
         view = None if detail is None else msgspec.convert(detail, KeyView)
-        return await _read(core, name) if view is None or view.value is None else _state_of(core, view)
+        return await read_state(core, name) if view is None or view.value is None else _state_of(core, view)
 
     async def _recall(self, core: ClientCore, name: str, options: Options, ttl_ms: int, quotas: Quotas) -> Answer:
         """Acquire the name, which recalls its negative caches or delegated hold, and replace that hold with the key."""
@@ -208,7 +240,8 @@ async def _wait_for_level(group: GroupClient) -> None:
     await asyncio.sleep(ELSEWHERE_MS / 1000)  # Only a leader announces the level.
 
 
-async def _read(core: ClientCore, name: str) -> KeyState:
+async def read_state(core: ClientCore, name: str) -> KeyState:
+    """Read the state of a name from its group."""
     answer = await ask(core, Kind.GET, name)
     if answer.status != Status.OK:
         raise refusal(answer.status, answer.detail, name, None)

@@ -15,7 +15,7 @@ from holdfast._util.arguments import prefix_of
 from holdfast.core.client import ClientCore
 from holdfast.core.lease import GroupClient
 from holdfast.core.refusals import refusal
-from holdfast.errors import HoldfastError, NotHeld, OutcomeUnknown, Unavailable
+from holdfast.errors import HoldfastError, NotHeld, OutcomeUnknown, Overloaded, Unavailable
 from holdfast.protocol.errors import Throttled
 from holdfast.protocol.frames import Kind, LockPage, LockView, Options, Status
 from holdfast.protocol.limits import KEY_TTL_MS_MAX, LIST_PAGE_MAX, SLOTS
@@ -24,13 +24,15 @@ from holdfast.protocol.permissions import check_permission
 from holdfast.protocol.redis_keys import KeyType, key_view
 from holdfast.protocol.tenants import KeyRole, Quotas
 
+from .._turns import Turns
+from ._key_holders import Allowance, KeyHolders
 from .callers import Caller
 from .deadlines import Deadlines, Timeout
 from .error_statuses import problem_of
 from .key_procedure import FREE, PRIORITY_STEPS_MAX, Procedure, write
 from .key_state import NONE, Key, KeyState, Locked
 from .local_link import ask
-from .requests import Acquire, Done, Get, ListLocks, Release, Renew, Renewed, Watch
+from .requests import Acquire, Batch, Done, Get, ListLocks, Release, Renew, Renewed, Watch
 from .streams import Shown
 
 T = TypeVar("T")
@@ -41,12 +43,16 @@ KEY_TIMEOUT_MS: Final = 3_500.0
 """The timeout of one read or write. It ends before the deadline, because only the core knows if a write was sent."""
 THROTTLED_MS_MAX: Final = 2_000
 """The time for which a command waits while its tenant is over the rate limit."""
+BRIEF_MS: Final = 100
+"""The time for which a command may be throttled before the router checks whether it comes from a holder."""
 FLUSH_MS: Final = 2_500
 """The time after which a flush starts no further page, so that its last deletions are confirmed before the deadline."""
 STEPS_PER_OPERATION: Final = 200
 """The number of Lua tokens parsed, or steps run, that cost one more operation."""
 INCLUDED_WRITES: Final = 2
 """The number of writes that a command may send before each further one costs an operation."""
+ROWS_PER_OPERATION: Final = 4
+"""The number of listed names that take as much of a turn as one operation."""
 
 _NO_EFFECT: Final = NotHeld("the command has changed nothing")
 _CODES: Final = {
@@ -75,7 +81,15 @@ class KeyOperations:
         audited: Callable[[Caller, str, str], AbstractAsyncContextManager[None]],
         watch: Callable[[Caller, Watch], Awaitable[Shown]],
         quotas_of: Callable[[int], Quotas],
+        admitted_batch: Callable[[Caller, Batch, Callable[[int], Awaitable[Any]]], Awaitable[list[Any]]],
+        count: Callable[[Caller, Struct, object], None],
+        accepts_new_work: Callable[[], bool],
     ) -> None:
+        self._admitted_batch = admitted_batch
+        self._count = count
+        self._accepts_new_work = accepts_new_work
+        self.holders = KeyHolders(core_of, quotas_of)
+        self.turns = Turns()
         self._core_of = core_of
         self._admitted = admitted
         self._charge = charge
@@ -101,9 +115,25 @@ class KeyOperations:
         procedure = Procedure(caller, program)
         if not is_read:
             procedure.guess(guesses)
-        attempt = partial(
-            self._admitted, caller, _admitted_as(caller, procedure, is_read), partial(self._finish, procedure)
-        )
+        request = _admitted_as(caller, procedure, is_read)
+        is_unchecked = isinstance(request, (Acquire, Get))
+
+        async def attempt() -> None:
+            nonlocal is_unchecked
+            if is_unchecked and isinstance(request, Acquire) and not self._accepts_new_work():
+                is_unchecked = False
+                if await self._serve_holder(caller, procedure, request):
+                    return
+            try:
+                await self._admitted(caller, request, partial(self._finish, procedure))
+            except (Throttled, Overloaded) as error:
+                is_brief = isinstance(error, Throttled) and caller.elapsed_ms() + error.retry_after_ms < BRIEF_MS
+                if is_brief or not is_unchecked:
+                    raise
+                is_unchecked = False
+                if not await self._serve_holder(caller, procedure, request):
+                    raise
+
         try:
             await self._in_time(caller, attempt, lambda: procedure.is_writing)
         finally:
@@ -111,6 +141,55 @@ class KeyOperations:
             if extra:
                 self._charge(caller.tenant, extra)
         return procedure.result()
+
+    async def _serve_holder(self, caller: Caller, procedure: Procedure[T], request: Struct) -> bool:
+        """Finish a command that is not admitted as new work if a holder may need it, and return whether it did."""
+        name, tenant = procedure.key.name, caller.tenant
+        if caller.principal.role == KeyRole.READ or procedure.key.steps > PRIORITY_STEPS_MAX:
+            return False
+        if name is not None:
+            if isinstance(request, Acquire) and not procedure.may_be_from_holder():
+                return False
+            state = await self.holders.state_of(tenant, name)
+            if state is None or state is FREE or state.is_foreign:
+                return False
+            procedure.adopt(state)
+            if procedure.is_holders_write:
+                await self._admitted(caller, Renew(name=name), partial(self._finish, procedure, as_holder=True))
+                return True
+        allowance = Allowance.KEYLESS if name is None else Allowance.READ
+        if isinstance(request, Acquire) or not await self.holders.admit(tenant, allowance):
+            return False
+        self._count(caller, request, None)
+        return True
+
+    async def run_batch(
+        self, caller: Caller, names: Sequence[str], program: Callable[[int, Key], T], *, is_read: bool
+    ) -> list[T | HoldfastError]:
+        """Read or delete several keys concurrently, admitted as one batch. Return the result or error for each.
+
+        ``program`` gets the position of a name and its key.
+        """
+        kind = Get if is_read or caller.principal.role == KeyRole.READ else Release
+        procedures: dict[int, Procedure[T]] = {}
+
+        async def run_one(at: int) -> object:
+            procedure = procedures[at] = Procedure(caller, partial(program, at))
+            if not is_read:
+                procedure.guess(())
+            effect = await self._finish(procedure, caller)
+            procedure.result()  # This raises the error of the last run.
+            return effect
+
+        async def attempt() -> list[object]:
+            await self.turns.take(caller.tenant, len(names))
+            return await self._admitted_batch(caller, Batch(operations=[kind(name=name) for name in names]), run_one)
+
+        effects = await self._in_time(caller, attempt, lambda: any(each.writes for each in procedures.values()))
+        return [
+            effect if isinstance(effect, HoldfastError) and effect is not _NO_EFFECT else procedures[at].result()
+            for at, effect in enumerate(effects)
+        ]
 
     async def _in_time(
         self, caller: Caller, attempt: Callable[[], Awaitable[T]], is_writing: Callable[[], bool] = lambda: False
@@ -126,15 +205,19 @@ class KeyOperations:
                         patience_ms = THROTTLED_MS_MAX - caller.elapsed_ms()
                         if patience_ms <= 0:
                             raise
-                        await asyncio.sleep(min(max(error.retry_after_ms, 1), patience_ms) / 1000)
+                        pause_ms = min(max(error.retry_after_ms, 1), patience_ms)
+                    await asyncio.sleep(pause_ms / 1000)
+                    await self.turns.take(caller.tenant, 1)  # The commands of a pipeline all wake up together.
         except TimeoutError:
             if is_writing():
                 raise OutcomeUnknown("the write got no response within 4 s, and may still take effect") from None
         raise Unavailable("the command could not be completed within 4 s, and has changed nothing")
 
-    async def _finish(self, procedure: Procedure[T], caller: Caller, _: Struct) -> object:
+    async def _finish(
+        self, procedure: Procedure[T], caller: Caller, _: object = None, *, as_holder: bool = False
+    ) -> object:
         """Finish an admitted command, and return its effect in the form that the priority budget understands."""
-        await procedure.finish(self._core_of(caller.tenant), self._quotas_of(caller.tenant))
+        await procedure.finish(self._core_of(caller.tenant), self._quotas_of(caller.tenant), as_holder=as_holder)
         if not procedure.has_write:
             return _NO_EFFECT
         if procedure.key.exists and procedure.key.wrote_ttl:
@@ -226,6 +309,7 @@ class KeyOperations:
         pages = await asyncio.gather(
             *(_list_slots(core, group, asked.prefix, slot, count) for group in core.all_groups())
         )
+        await self.turns.take(caller.tenant, sum(len(page) for _, page in pages) // ROWS_PER_OPERATION)
         end = min(reached for reached, _ in pages)
         # Two groups may both list a name that is moving between them.
         views = {view.name: view for _, page in pages for view in page if slot_of(caller.tenant, view.name) < end}

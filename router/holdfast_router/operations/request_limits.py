@@ -12,6 +12,7 @@ from functools import cache
 from typing import Any, Final, TypeVar
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 from holdfast.protocol import frames
 from holdfast.protocol.errors import HoldfastError, OutcomeUnknown, Overloaded, Unavailable
@@ -20,6 +21,7 @@ from holdfast.protocol.limits import BUSY_RETRY_MS
 
 from ..admission.decision import RateLimitStatus
 from ..admission.limiter import NO_GROUP, RateLimiter
+from .callers import Caller
 from .recipe_requests import Campaign, Claim, Finish, GetElection, Offer, Once, PassGate, Proclaim, Withdraw
 from .requests import (
     Acquire,
@@ -250,30 +252,44 @@ class CallLimit:
         reserved = total_max // RESERVE_PART
         self._open = _Slots(total_max - reserved)
         self._reserve = _Slots(reserved)
+        self._stream_reserve = _Slots(reserved)
+        """Additional slots for holders' streams, which would occupy the reserve for as long as their locks are held."""
 
-    def of(self, tenant: int, *, priority: bool) -> CallSlot:
+    def of(self, tenant: int, *, priority: bool, is_stream: bool = False) -> CallSlot:
         """Take a slot for one call, and return a context manager that frees it. The result must be entered immediately.
 
-        Priority operations may use the reserve. Raises :class:`Overloaded` if no slot is available.
+        A call that may consist of priority operations may use the reserve. Raises :class:`Overloaded` if no slot is
+        available.
         """
         if self._open.enter(tenant):
             return CallSlot(self._open, tenant)
-        if priority and self._reserve.enter(tenant):
-            return CallSlot(self._reserve, tenant)
+        reserve = self._stream_reserve if is_stream else self._reserve
+        if priority and reserve.enter(tenant):
+            return CallSlot(reserve, tenant, is_reserved=True)
         self._on_refused(tenant)
-        raise Overloaded("too many calls are in flight on this router, in total or for this tenant", BUSY_RETRY_MS)
+        raise too_many_calls()
+
+
+def too_many_calls() -> Overloaded:
+    return Overloaded("too many calls are in flight on this router, in total or for this tenant", BUSY_RETRY_MS)
 
 
 class CallSlot:
     """A context manager that frees a call's slot. It is a class because ``@contextmanager`` is three times as slow."""
 
-    __slots__ = ("_slots", "_tenant")
+    __slots__ = ("_is_reserved", "_slots", "_tenant")
 
-    def __init__(self, slots: _Slots, tenant: int) -> None:
+    def __init__(self, slots: _Slots, tenant: int, *, is_reserved: bool = False) -> None:
         self._slots = slots
         self._tenant = tenant
+        self._is_reserved = is_reserved
 
-    def __enter__(self) -> None: ...
+    def restrict(self, caller: Caller) -> Caller:
+        """Return the caller, restricted to priority operations if this slot is reserved for them."""
+        return replace(caller, is_in_reserve=True) if self._is_reserved else caller
+
+    def __enter__(self) -> CallSlot:
+        return self
 
     def __exit__(self, *_: object) -> None:
         self._slots.leave(self._tenant)

@@ -43,7 +43,7 @@ from .local_link import Leaders, Links, Use, Uses
 from .locks import LockOperations
 from .recent_callers import RecentCallers
 from .recipes import RecipeOperations
-from .request_limits import AdmissionGuard, charge_of, is_read
+from .request_limits import AdmissionGuard, charge_of, is_read, too_many_calls
 from .requests import (
     Acquire,
     Batch,
@@ -112,6 +112,7 @@ class Operations:
         roles: Callable[[], list[GroupRole]],
         quotas_of: Callable[[int], Quotas],
         formed_groups: int,
+        accepts_new_work: Callable[[], bool] = lambda: True,
     ) -> None:
         self._authenticate = authenticate
         self._note = note
@@ -152,6 +153,9 @@ class Operations:
             audited=self._audited,
             watch=self.watch,
             quotas_of=quotas_of,
+            admitted_batch=self._admitted_batch,
+            count=self._count,
+            accepts_new_work=accepts_new_work,
         )
 
     def caller(self, key: str, address: str = "", request: bytes = b"") -> Caller:
@@ -181,6 +185,8 @@ class Operations:
         outcome: object = None
         use = self._uses.of(caller.tenant)
         try:
+            if caller.is_in_reserve and not charge_of(asked)[1]:
+                raise too_many_calls()
             if is_read(asked) and (throttled := self._read_refusal(caller.tenant)) is not None:
                 raise throttled
             outcome = result = await self._bulkheads.admitted(caller, asked, partial(carry_out, caller, asked))
@@ -404,24 +410,29 @@ class Operations:
         callers = [caller.part(at) for at in range(len(asked.operations))]
         if requests:
             callers = [replace(caller, request=request) for request in requests]
-        refused = self._bulkheads.refusals(caller.tenant, asked)
+        return await self._admitted_batch(caller, asked, lambda at: self._carry_out(callers[at], asked.operations[at]))
+
+    async def _admitted_batch(
+        self, caller: Caller, batch: Batch, run: Callable[[int], Awaitable[R]]
+    ) -> list[R | HoldfastError]:
+        """Admit a batch, and call ``run`` with the position of each operation whose group is not down."""
+        refused = self._bulkheads.refusals(caller.tenant, batch)
+        positions = [at for at in range(len(batch.operations)) if at not in refused]
         if refused:
-            callers = [mine for at, mine in enumerate(callers) if at not in refused]
-            asked = replace(asked, operations=[one for at, one in enumerate(asked.operations) if at not in refused])
-        results = await self._admitted(caller, asked, lambda _, batch: self._batch(callers, batch))
+            batch = replace(batch, operations=[batch.operations[at] for at in positions])
+        results = await self._admitted(caller, batch, lambda *_: self._gather(caller, map(run, positions)))
         for at, error in refused.items():
             self.count_refused(caller, error)
             results.insert(at, error)
         return results
 
-    async def _batch(self, callers: list[Caller], asked: Batch) -> list[Result | HoldfastError]:
-        pairs = zip(callers, asked.operations, strict=True)
+    async def _gather(self, caller: Caller, operations: Iterable[Awaitable[R]]) -> list[R | HoldfastError]:
         try:
-            ended = await asyncio.gather(*(self._carry_out(mine, one) for mine, one in pairs), return_exceptions=True)
+            ended = await asyncio.gather(*operations, return_exceptions=True)
         except asyncio.CancelledError:
-            callers[0].told(False)
+            caller.told(False)
             raise
-        results: list[Result | HoldfastError] = []
+        results: list[R | HoldfastError] = []
         for result in ended:
             if isinstance(result, BaseException) and not isinstance(result, HoldfastError):
                 raise result
@@ -442,6 +453,7 @@ class Operations:
     def forget(self, tenants: Iterable[int]) -> None:
         """Close the internal clients of tenants that were deleted."""
         deleted = list(tenants)
+        self.keys.holders.forget(deleted)
         for links in self._all_links:
             links.forget(deleted)
 

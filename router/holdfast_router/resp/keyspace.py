@@ -12,17 +12,15 @@ from typing import Final
 from holdfast.protocol.errors import HoldfastError
 
 from ..operations import Caller
-from ..operations.keys import KeyOperations, error_text
+from ..operations.keys import ROWS_PER_OPERATION, KeyOperations, error_text
 from .arguments import SYNTAX, integer, is_flush_mode, strtod
 from .names import database_prefix, key_of, lock_name, signalled_key
 from .pacing import Pacer
 from .patterns import matches
 from .replies import NIL_ARRAY, OK, Error, Refused, Reply
 
-KEYS_AT_ONCE: Final = 64
-"""The number of a command's keys that are processed concurrently."""
 MATCHED_AT_ONCE: Final = 64
-"""The number of names after which matching lets the event loop serve others."""
+"""The number of names that are matched in one turn."""
 _COMPARISONS_PER_STEP: Final = 4096
 _WILDCARD: Final = re.compile(rb"[*?[\\]")
 
@@ -59,11 +57,11 @@ class Keyspace:
     async def _matching(self, caller: Caller, pattern: bytes, names: list[str]) -> Reply:
         found: list[Reply] = []
         for at in range(0, len(names), MATCHED_AT_ONCE):
+            await self._operations.turns.take(caller.tenant, MATCHED_AT_ONCE // ROWS_PER_OPERATION)
             keys = list(filter(None, (key_of(self._database, name) for name in names[at : at + MATCHED_AT_ONCE])))
             await self._pacer.wait(caller)
             self._pacer.spend(len(pattern) * (1 + sum(map(len, keys)) // _COMPARISONS_PER_STEP))
             found += [key for key in keys if matches(pattern, key)]
-            await asyncio.sleep(0)
         return found
 
     async def flushdb(self, caller: Caller, *options: bytes) -> Reply:
@@ -99,11 +97,16 @@ def _check_flush(options: Sequence[bytes]) -> None:
         raise Error(SYNTAX)
 
 
-async def run_each(name: bytes, runs: list[Callable[[Caller], Awaitable[Reply]]], caller: Caller) -> Reply:
-    """Run MGET, EXISTS, DEL or UNLINK on each of its keys, and combine the replies. Stop after an error."""
+async def run_each(
+    name: bytes, runs: Sequence[Callable[[Caller], Awaitable[list[Reply | HoldfastError]]]], caller: Caller
+) -> Reply:
+    """Run MGET, EXISTS, DEL or UNLINK on each batch of its keys, and combine the replies. Stop after an error."""
     replies: list[Reply] = []
-    for at in range(0, len(runs), KEYS_AT_ONCE):
-        ended = await asyncio.gather(*(run(caller) for run in runs[at : at + KEYS_AT_ONCE]), return_exceptions=True)
+    for run in runs:
+        try:
+            ended = await run(caller)
+        except HoldfastError as rejection:
+            ended = [rejection]
         replies += [each for each in ended if not isinstance(each, BaseException)]
         if errors := [each for each in ended if isinstance(each, BaseException)]:
             # An unknown outcome must not be hidden behind a definite error.

@@ -30,8 +30,8 @@ START_MS_MAX: Final = 3_000
 """The time within which a command must start. A later write would often reach its deadline with an unknown outcome."""
 FAREWELL_S: Final = 1.0
 """The time that running commands get to finish at shutdown."""
-_PRIORITY: Final = frozenset({"DEL", "UNLINK", "EXPIRE", "PEXPIRE", "EVAL", "EVALSHA", "EXEC"})
-"""The commands with which holders extend and release their locks. They may use the reserve of ``COMMANDS_MAX``."""
+_FOR_HOLDERS: Final = frozenset({"DEL", "UNLINK", "EVAL", "EVALSHA", "SCRIPT", "WATCH", "EXEC", "TIME"})
+"""The commands that holders need, besides those on one key. All of them may use the reserve of ``COMMANDS_MAX``."""
 
 log = logging.getLogger("holdfast.router")
 
@@ -92,8 +92,9 @@ class RespServer:
         if caller.elapsed_ms() > START_MS_MAX:
             raise Unavailable(f"the command has waited {START_MS_MAX} ms for earlier commands on its connection")
         recent = self._operations.recent_callers.note("Redis", caller)
-        with recent, self._call_limit.of(caller.tenant, priority=work.command in _PRIORITY):
-            return await work.run(caller)
+        priority = work.key is not None or work.command in _FOR_HOLDERS
+        with recent, self._call_limit.of(caller.tenant, priority=priority) as slot:
+            return await work.run(slot.restrict(caller))
 
     def key_gone(self, gone: Gone) -> None:
         """Close the connections whose API keys have become invalid."""

@@ -17,6 +17,7 @@ from ..operations import Caller, Operations
 from ..operations.key_procedure import PRIORITY_STEPS_MAX
 from ..operations.key_state import Key, KeyState
 from ..operations.keys import error_text
+from ..operations.requests import BATCH_OPERATIONS_MAX
 from .arguments import SYNTAX, fits_arity, integer, shown, wrong_arity
 from .commands import Context, check
 from .keyspace import Keyspace, run_each
@@ -125,9 +126,8 @@ class Session:
             return self._control(name, argv[1:])
         call = self._call(argv)
         if len(call.keys) > 1 and name not in _SCRIPTING:
-            for key in call.keys:
-                lock_name(self._database, key)  # One invalid key refuses the command before any key is changed.
-            runs = [self._alone(self._call([name, key])) for key in call.keys]
+            starts = range(0, len(call.keys), BATCH_OPERATIONS_MAX)
+            runs = [self._batch(name, call.keys[at : at + BATCH_OPERATIONS_MAX], call.is_read) for at in starts]
             return self._work(name, partial(run_each, name, runs))
         return self._work(name, self._alone(call), call.keys[0] if len(call.keys) == 1 else None)
 
@@ -189,6 +189,18 @@ class Session:
         if call.is_script:
             return partial(self._run_scripts, program, [call])
         return lambda caller: self._operations.keys.run(caller, program, call.guesses, is_read=call.is_read)
+
+    def _batch(
+        self, name: bytes, keys: Sequence[bytes], is_read: bool
+    ) -> Callable[[Caller], Awaitable[list[Reply | HoldfastError]]]:
+        """Return a function that runs a command on each key. An invalid key is refused before any key is changed."""
+        database, protocol = self._database, self.protocol
+        names = [lock_name(database, key) for key in keys]
+
+        def program(at: int, key: Key) -> Reply:
+            return Context(key, database, protocol).call([name, keys[at]])
+
+        return lambda caller: self._operations.keys.run_batch(caller, names, program, is_read=is_read)
 
     async def _run_scripts(self, program: Callable[[Key], T], calls: list[_Call], caller: Caller) -> T:
         """Run the program of a script or a transaction within the tenant's budget."""

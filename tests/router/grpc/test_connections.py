@@ -174,10 +174,10 @@ def api_over(channel: Any) -> Api:
     return Api(channel, TENANT_KEY)
 
 
-async def test_calls_above_the_limit_for_one_address_are_rejected_until_one_ends(
+async def test_calls_above_the_limit_for_one_tenant_are_rejected_until_one_ends(
     monkeypatch: pytest.MonkeyPatch, listening: Listening
 ) -> None:
-    monkeypatch.setattr(server, "CALLS_PER_ADDRESS_MAX", 1)
+    monkeypatch.setattr(server, "CALLS_MAX", 2)
     front = await listening()
     async with grpc.aio.insecure_channel(front.front.address) as channel:
         api = Api(channel, TENANT_KEY)
@@ -218,14 +218,15 @@ async def test_total_call_limit_is_shared_between_tenants(
         kept.cancel()
 
 
-async def test_release_is_admitted_even_when_its_address_is_at_the_call_limit(
+async def test_release_is_admitted_even_when_its_tenant_is_at_the_call_limit(
     monkeypatch: pytest.MonkeyPatch, listening: Listening
 ) -> None:
-    monkeypatch.setattr(server, "CALLS_PER_ADDRESS_MAX", 1)
+    monkeypatch.setattr(server, "CALLS_MAX", RESERVE_PART)
     front = await listening()
     async with grpc.aio.insecure_channel(front.front.address) as channel:
         api = Api(channel, TENANT_KEY)
-        await api.locks("Watch", pb.WatchRequest(name="a")).read()
+        watches = [api.locks("Watch", pb.WatchRequest(name="a")) for _ in range(RESERVE_PART // 2)]
+        await asyncio.gather(*(watch.read() for watch in watches))
         assert not await is_answered(api)
         releasing = asyncio.ensure_future(api.release(Grant(lock_id="hf1_a")))
         async with asyncio.timeout(10):
@@ -369,7 +370,7 @@ async def test_unauthenticated_calls_above_total_limit_are_rejected_immediately(
 async def test_unauthenticated_calls_above_per_address_limit_are_rejected_immediately(
     monkeypatch: pytest.MonkeyPatch, listening: Listening
 ) -> None:
-    monkeypatch.setattr(calls, "STRANGERS_PER_ADDRESS_MAX", 1)
+    monkeypatch.setattr(server, "STRANGERS_PER_ADDRESS_MAX", 1)
     monkeypatch.setattr(calls, "FIRST_MESSAGE_S", PATIENCE_S)
     front = await listening()
     async with grpc.aio.insecure_channel(front.front.address) as channel:

@@ -348,8 +348,7 @@ async def test_tenant_at_its_limit_of_commands_can_release_and_leaves_room(node,
         busy, holder, other = await dial(), await dial(), await dial(OTHER)
         busy.send(*(f"GET {key}{at}" for at in range(7)))
         await gate.holds(7)
-        replies = await holder.pipeline(f"WATCH {key}", "MULTI", f"DEL {key}", "EXEC")
-        assert codes(replies) == ["-TRYAGAIN", "+OK", "+QUEUED", "-EXECABORT"]
+        assert codes(await holder.pipeline("MGET a b")) == ["-TRYAGAIN"]
         holder.send(f"DEL {key}")
         other.send(f"GET {key}")
         await gate.holds(9)
@@ -450,8 +449,8 @@ async def test_command_that_has_waited_too_long_is_not_started(dial, gate, monke
 async def test_shutdown_finishes_running_commands_and_rejects_the_rest(dial, router, gate, monkeypatch, key):
     monkeypatch.setattr(server, "FAREWELL_S", 60)
     idle, client = await dial(), await dial()
-    client.send(f"DEL {key}a {key}b", f"SET {key} v")
-    await gate.holds(2)
+    client.send("EVAL 'return 0' 0", f"SET {key} v")
+    await gate.holds(1)
     finishing = asyncio.create_task(router.resp.finish())
     assert await idle.until_closed() == b""
     gate.open()
