@@ -15,6 +15,7 @@ from holdfast.protocol.errors import Throttled
 from holdfast.v1 import sessions_pb2 as pb
 
 from ..operations import Caller, Operations
+from ..operations.holdings import renewal_patience_s
 from ..operations.requests import SessionGrant, SessionKept
 from . import translation
 from .calls import request_of
@@ -98,8 +99,10 @@ class _Attached:
         self._allow_partial = first.allow_partial
         self._is_partial = isinstance(session, SessionKept) and session.partial
         """Whether the latest renewal left out a group. This is repeated in every response that reports its deadline."""
-        self._until_ms = boottime_ms() + session.ttl_ms
+        self._until_ms = caller.arrived_ms + session.ttl_ms
         """The earliest time at which the session may expire, on the router's clock."""
+        self._leave_at: float | None = None
+        """The event loop's time at which the stream ends unless the current renewal has succeeded."""
         self._expires_in_ms = session.expires_in_ms
         self._counted_from_ms = caller.arrived_ms
         self._seen = session.seen
@@ -155,17 +158,24 @@ class _Attached:
         self._caller = self._caller.heard()
 
     async def _keep(self) -> bool:
-        """Send a keepalive and return whether it succeeded. Temporary errors are raised only once the session may have
-        expired."""
+        """Send a keepalive and return whether it succeeded. Raise an error when the client must try another router."""
+        began_ms = boottime_ms()
+        if self._leave_at is None:
+            patience_s = renewal_patience_s(self._until_ms - began_ms, self._ttl_ms)
+            self._leave_at = asyncio.get_running_loop().time() + patience_s
         try:
             asked = translation.keep_session(self._session, self._seen, allow_partial=self._allow_partial)
-            began_ms = boottime_ms()
-            kept = await self._operations.keep_session(self._caller, asked)
+            async with asyncio.timeout_at(self._leave_at):
+                kept = await self._operations.keep_session(self._caller, asked)
+        except TimeoutError:
+            raise Unavailable(
+                "this router cannot renew the session: attach again, on another router if there is one"
+            ) from None
         except (Unavailable, OutcomeUnknown, Overloaded, Throttled):
-            if boottime_ms() >= self._until_ms:
+            if boottime_ms() >= self._until_ms or asyncio.get_running_loop().time() + AGAIN_S >= self._leave_at:
                 raise
             return False
-        self._until_ms = began_ms + self._ttl_ms
+        self._until_ms, self._leave_at = began_ms + self._ttl_ms, None
         self._expires_in_ms, self._counted_from_ms = kept.expires_in_ms, self._caller.arrived_ms
         self._seen, self._kept, self._is_partial = kept.seen, kept, kept.partial
         return True

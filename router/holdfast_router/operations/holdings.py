@@ -28,6 +28,15 @@ DELIVERY_MS_MAX: Final = 1000
 That time is subtracted from ``expires_in_ms``, because the caller of a non-resumable hold counts from the event's
 arrival.
 """
+RESUME_PART: Final = 0.4
+"""The part of the TTL that is left for a holder to move to another router if its own cannot renew the lease."""
+RENEWAL_PATIENCE_MS_MIN: Final = 2000
+"""The time for which a router tries a renewal in any case, which is enough for most elections."""
+
+
+def renewal_patience_s(left_ms: float, ttl_ms: int) -> float:
+    """Return for how long a router tries to renew a stream's lease before it sends the holder to another router."""
+    return max(left_ms - RESUME_PART * ttl_ms, RENEWAL_PATIENCE_MS_MIN) / 1000
 
 
 class Lost(Told, frozen=True, kw_only=True):

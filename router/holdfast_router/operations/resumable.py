@@ -25,7 +25,7 @@ from holdfast.protocol.errors import Throttled
 from holdfast.protocol.frames import Kind, LockView, Options, PastHold, Reason, Status, encode
 
 from .callers import Caller
-from .holdings import Holding, Lost
+from .holdings import Holding, Lost, renewal_patience_s
 from .local_link import ask
 from .requests import Renewed, ResumableGrant
 
@@ -74,6 +74,7 @@ class ResumableHolding(Holding):
     def granted(self, lock_id: str, secret: str, until_ms: float, give_back: Callable[[], None]) -> None:
         """Initialize the holding from a new grant. ``give_back`` is called if the grant never reaches the caller."""
         self._give_back = give_back
+        self._until_ms = until_ms
         self._renewal_ms = until_ms - self.ttl_ms + self.ttl_ms / RENEWALS_PER_TTL
         expires_in_ms = self._caller.expires_in_ms(until_ms)
         self._grant = ResumableGrant(
@@ -119,26 +120,32 @@ class ResumableHolding(Holding):
         return Renewed(expires_in_ms=self._caller.expires_in_ms(self._until_ms))
 
     async def news(self) -> Renewed | Lost:
-        # Keep retrying until the group itself reports a loss. The clock of an unreachable group may be stopped, and the
-        # caller enforces its own deadline.
+        if not self._lost.done():
+            await self._pause(self._renewal_ms - self.core.clock())
+        try:
+            async with asyncio.timeout(renewal_patience_s(self._until_ms - self.core.clock(), self.ttl_ms)):
+                await self._renew_with_retries()
+        except TimeoutError:
+            # Only the group can report a loss, because the clock of an unreachable group may be stopped.
+            self._lose("left", "this router cannot renew the lock: resume the hold, on another router if there is one")
+        return self._lost.result() if self._lost.done() else self._renewed()
+
+    async def _renew_with_retries(self) -> None:
         while not self._lost.done():
-            with suppress(TimeoutError):
-                async with asyncio.timeout((self._renewal_ms - self.core.clock()) / 1000):
-                    await self._woken.wait()
-            self._woken.clear()
-            if self._lost.done():
-                break
             try:
-                await self.renew()
+                return await self.renew()
             except (Unavailable, OutcomeUnknown, Overloaded, Throttled):
-                self._renewal_ms = self.core.clock() + RETRY_MS
+                await self._pause(RETRY_MS)
             except HoldfastError:
                 if not self._lost.done():
                     raise
-            else:
-                if not self._lost.done():
-                    return self._renewed()
-        return self._lost.result()
+        return None
+
+    async def _pause(self, pause_ms: float) -> None:
+        with suppress(TimeoutError):
+            async with asyncio.timeout(pause_ms / 1000):
+                await self._woken.wait()
+        self._woken.clear()
 
     def doubt(self) -> None:
         """Trigger a renewal now. Its response shows whether the lock is lost, and why."""
