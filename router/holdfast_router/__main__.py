@@ -16,6 +16,7 @@ import uvloop
 from holdfast.protocol.addresses import split_address
 from holdfast.protocol.redact import without_secrets
 from holdfast.protocol.tls import Certificates, TlsFiles, TlsUnusable
+from holdfast.servers.connections import ConnectionLimit
 from holdfast.servers.expiry import warn_of_expiry
 from holdfast.servers.formation import FormationError, read_formation
 from holdfast.servers.logs import configure_logs, log_end, log_start
@@ -52,6 +53,9 @@ async def _run(options: argparse.Namespace, tls: _Tls) -> None:
         tls.nodes,
         join=join,
         meta_silence_s=options.meta_silence,
+        connection_limit=lambda: ConnectionLimit(
+            per_address=options.connections_per_address, per_tenant=options.connections_per_tenant
+        ),
         redis_url=options.redis_url,
         trace_ratio=standard_ratio() if options.trace_ratio is None else options.trace_ratio,
         trace_rate=options.trace_rate,

@@ -21,7 +21,7 @@ from holdfast.protocol.limits import META_SILENCE_S, TRACES_PER_SECOND
 from holdfast.protocol.messages import Beat, GroupRole, MetaDelta, MetaRecord, Msg, SlotTable, owners_of
 from holdfast.protocol.signing import signing_key
 from holdfast.protocol.tls import Certificates, TlsFiles, watch_certificates
-from holdfast.servers.connections import Acceptor
+from holdfast.servers.connections import Acceptor, ConnectionLimit
 from holdfast.servers.expiry import certificate_status
 from holdfast.servers.formation import FormationFile
 from holdfast.servers.telemetry.histogram import percentiles_ms
@@ -83,6 +83,7 @@ class Router:
         trace_ratio: float = 0.0,
         trace_rate: int = TRACES_PER_SECOND,
         otlp: Otlp | None = None,
+        connection_limit: Callable[[], ConnectionLimit | None] = lambda: None,
     ) -> None:
         """Create the router and start connecting to the nodes.
 
@@ -97,6 +98,7 @@ class Router:
             trace_ratio: The fraction of requests without a trace context that are traced.
             trace_rate: The maximum number of traces per second and tenant.
             otlp: The exporter for telemetry. The router closes it.
+            connection_limit: Returns a new limit for the connections of a port, or None for the default limit.
 
         Raises:
             RedisUrlUnusable: ``redis_url`` is invalid.
@@ -107,6 +109,7 @@ class Router:
         self.directory = Directory(self._loop.time, meta_silence_s)
         self.peers = Peers(draw(8).hex())
         self._otlp = otlp
+        self._connection_limit = connection_limit
         self.tracer = Tracer(trace_ratio, trace_rate, otlp.send_spans if otlp else None, self._tenant_id)
         self._watchdog = MetaWatchdog(self.directory)
         local = LocalLimiter(self._loop.time)
@@ -274,6 +277,7 @@ class Router:
             on_waits=self.deadlocks.on_report,
             on_rejected=self._requests.on_rejected,
             on_closed=self._requests.on_gone,
+            limit=self._connection_limit(),
         )
 
     async def listen(self, host: str, port: int, tls: Certificates | None) -> None:
@@ -298,6 +302,7 @@ class Router:
             console=self._console,
             tls=tls,
             cors_origins=cors_origins,
+            limit=self._connection_limit(),
         )
         self.directory.on_gone(server.key_gone)
         await server.listen(host, port)
@@ -329,7 +334,7 @@ class Router:
     async def listen_resp(self, host: str, port: int, tls: Certificates | None) -> None:
         """Open the port for Redis clients. Raise ``OSError`` if the port is in use."""
         self._certificates.add(tls)
-        self.resp = RespServer(self.operations, self.tracer, tls)
+        self.resp = RespServer(self.operations, self.tracer, tls, self._connection_limit())
         self.directory.on_gone(self.resp.key_gone)
         await self.resp.listen(host, port)
 

@@ -45,9 +45,9 @@ class Node:
             path.write_text(json.dumps(formation))
         self.process = NodeProcess(root / "node-1")
 
-    async def router(self) -> Router:
+    async def router(self, **options: Any) -> Router:
         """Start another router for this node and wait until it is ready. The caller must close it."""
-        router = Router(read_formation(self.root / "formation.json"))
+        router = Router(read_formation(self.root / "formation.json"), **options)
         async with asyncio.timeout(20):
             while not router.is_whole:
                 await asyncio.sleep(0.01)

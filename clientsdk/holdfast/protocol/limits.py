@@ -162,7 +162,8 @@ META_SILENCE_S: Final = 10.0
 
 CONNECTIONS_MAX: Final = 16_384
 CONNECTIONS_PER_ADDRESS_MAX: Final = 4_096
-"""The most connections that a listener keeps from one address, or from one /64 network for IPv6."""
+"""The most connections that a listener keeps from one address, or from one /64 network for IPv6. A router counts only
+those that have not authenticated yet."""
 HANDSHAKES_MAX: Final = 1_024
 HANDSHAKES_PER_ADDRESS_MAX: Final = 256
 """The most concurrent TLS handshakes from one address. They are the costliest unauthenticated work."""

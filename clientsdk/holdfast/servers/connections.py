@@ -1,4 +1,4 @@
-"""Accepts incoming connections, limits them per address, and enforces the HELLO handshake.
+"""Accepts incoming connections, limits them by address and by tenant, and enforces the HELLO handshake.
 
 This module calls accept() itself instead of using the event loop's server. That way each connection gets the current
 certificates, and failed TLS handshakes and connections rejected for lack of file descriptors can be logged. uvloop's
@@ -14,14 +14,15 @@ import logging
 import resource
 import socket
 import ssl
-from collections import OrderedDict
+from collections import Counter, OrderedDict
 from collections.abc import Callable, Coroutine
 from typing import Any, Final
 
-from holdfast.protocol.errors import BadMessage, Code, TooLarge, VersionMismatch
+from holdfast.protocol.errors import BadMessage, Code, Overloaded, TooLarge, VersionMismatch
 from holdfast.protocol.frames import UNREADABLE, encode
 from holdfast.protocol.limits import (
     ADDRESSES_KNOWN_MAX,
+    BUSY_RETRY_MS,
     CONNECTIONS_MAX,
     CONNECTIONS_PER_ADDRESS_MAX,
     FAILED_LOGINS_BURST,
@@ -82,6 +83,58 @@ class AddressLimit:
             del self._of[origin]
 
 
+SPARE_PART: Final = 8
+"""A port's capacity divided by this number is the size of each of its two reserves."""
+
+
+class ConnectionLimit(AddressLimit):
+    """Limits the connections of one port: by address until they have authenticated, and then by tenant.
+
+    Any tenant may use the whole ``capacity``. Beyond it, there is one reserve for tenants with few connections, and one
+    for connections whose tenant is not known yet. In the first, a tenant may have as many connections as remain free.
+    """
+
+    def __init__(
+        self,
+        capacity: int = CONNECTIONS_MAX,
+        per_address: int = CONNECTIONS_PER_ADDRESS_MAX,
+        per_tenant: int = CONNECTIONS_MAX,
+    ) -> None:
+        self._spare = capacity // SPARE_PART
+        super().__init__(capacity + 2 * self._spare, per_address)
+        self.per_address = per_address
+        self._per_tenant = per_tenant
+        self._free = capacity
+        """The capacity that tenants do not use. It is negative while they use their reserve."""
+        self._of_tenant: Counter[int] = Counter()
+
+    def assign(self, address: str, previous: int | None, tenant: int) -> None:
+        """Count a connection for its tenant from now on, or raise ``Overloaded`` and leave it with its address.
+
+        A connection that has a ``previous`` tenant is never rejected, because a balancer shares it among tenants.
+        """
+        count = self._of_tenant[tenant]
+        has_room = count < self._per_tenant and (self._free > 0 or count < self._spare + self._free)
+        if previous is None and not has_room:
+            text = f"this router has no room for more than this tenant's {count} connections: try another router"
+            raise Overloaded(text, BUSY_RETRY_MS)
+        self.leave(address, previous)
+        self._count(tenant, 1)
+
+    def leave(self, address: str, tenant: int | None = None) -> None:
+        if tenant is None:
+            super().leave(address)
+        else:
+            self._count(tenant, -1)
+
+    def _count(self, tenant: int, change: int) -> None:
+        self._total += change
+        self._free -= change
+        self._of_tenant[tenant] += change
+        if not self._of_tenant[tenant]:
+            del self._of_tenant[tenant]
+
+
 class FailedLogins:
     """Limits failed logins per address to ``burst`` in a row, and then to one every ``every_s`` seconds.
 
@@ -117,6 +170,8 @@ FILES_KEPT: Final = 64
 """The number of file descriptors reserved for journals, snapshots and links to other servers."""
 RETRY_S: Final = 0.2
 """The pause after accept() has failed. New clients wait in the backlog meanwhile."""
+QUEUED_S: Final = 10.0
+"""The longest time that a connection waits for the start of its TLS handshake."""
 TOLD_EVERY_S: Final = 10.0
 """The shortest interval between two log messages about rejected connections."""
 
@@ -135,7 +190,8 @@ class Acceptor:
     """Accepts connections on one listening address.
 
     ``tls`` returns the TLS context for the next connection, or is None for plaintext. ``on_failed(address, why)`` is
-    called for each failed handshake, but not for a client that simply disconnects.
+    called for each failed handshake, but not for a client that simply disconnects. Up to ``queued_max``
+    connections wait while too many handshakes are in progress, as when a crowd reconnects through one load balancer.
     """
 
     def __init__(
@@ -144,11 +200,15 @@ class Acceptor:
         *,
         tls: Callable[[], ssl.SSLContext] | None,
         on_failed: Callable[[str, str], None],
+        queued_max: int = 0,
     ) -> None:
         self._connection = connection
         self._tls = tls
         self._on_failed = on_failed
         self._handshakes = AddressLimit(HANDSHAKES_MAX, HANDSHAKES_PER_ADDRESS_MAX)
+        self._queue_room = queued_max
+        self._queued: dict[str, dict[socket.socket, tuple[str, asyncio.TimerHandle]]] = {}
+        """The connections that wait for a handshake, each with its address and timeout, by origin."""
         self._sockets: list[socket.socket] = []
         self._tasks: set[asyncio.Task[object]] = set()
         self._refused = 0
@@ -203,9 +263,37 @@ class Acceptor:
                 self._spawn(loop.connect_accepted_socket(self._connection, accepted))
             elif self._handshakes.enter(address[0]):
                 self._spawn(self._secure(accepted, address[0], self._tls()))
+            elif self._queue_room:
+                self._queue_room -= 1
+                timer = loop.call_later(QUEUED_S, self._expire, accepted, address[0])
+                self._queued.setdefault(origin_of(address[0]), {})[accepted] = address[0], timer
             else:
-                accepted.close()
-                self._on_failed(address[0], "too many TLS handshakes are in progress")
+                self._reject_handshake(accepted, address[0])
+
+    def _reject_handshake(self, accepted: socket.socket, address: str) -> None:
+        accepted.close()
+        self._on_failed(address, "too many TLS handshakes are in progress")
+
+    def _expire(self, accepted: socket.socket, address: str) -> None:
+        self._dequeue(accepted, origin_of(address))
+        self._reject_handshake(accepted, address)
+
+    def _dequeue(self, accepted: socket.socket, origin: str) -> None:
+        self._queue_room += 1
+        queue = self._queued.pop(origin)
+        queue.pop(accepted)[1].cancel()
+        if queue:
+            self._queued[origin] = queue  # It is now the last one, so the origins take turns.
+
+    def _secure_next(self) -> None:
+        """Start a waiting handshake. The newest goes first, because the client of the oldest may have timed out."""
+        assert self._tls is not None
+        for origin, queue in self._queued.items():
+            accepted, (address, _) = next(reversed(queue.items()))
+            if self._handshakes.enter(address):
+                self._dequeue(accepted, origin)
+                self._spawn(self._secure(accepted, address, self._tls()))
+                return
 
     async def _secure(self, accepted: socket.socket, address: str, context: ssl.SSLContext) -> None:
         try:
@@ -218,6 +306,7 @@ class Acceptor:
             self._on_failed(address, f"TLS: {getattr(error, 'verify_message', '') or error}")
         finally:
             self._handshakes.leave(address)
+            self._secure_next()
 
     def _spawn(self, work: Coroutine[Any, Any, object]) -> None:
         task = asyncio.get_running_loop().create_task(work, name="accept")
@@ -244,6 +333,10 @@ class Acceptor:
             asyncio.get_running_loop().remove_reader(each)
             each.close()
         self._sockets = []
+        while self._queued:
+            for accepted, (_, timer) in self._queued.popitem()[1].items():
+                timer.cancel()
+                accepted.close()
         if self._tls is not None:
             for task in self._tasks:
                 task.cancel()
@@ -288,18 +381,19 @@ class NewConnections:
     ``server`` is "router" or "node".
     """
 
-    def __init__(self, server: str) -> None:
+    def __init__(self, server: str, limit: ConnectionLimit | None = None) -> None:
         self._server = server
         self._log = logging.getLogger(f"holdfast.{server}")
         self._log_throttle = LogThrottle()
-        self._address_limit = AddressLimit(CONNECTIONS_MAX, CONNECTIONS_PER_ADDRESS_MAX)
+        self.limit = limit or ConnectionLimit()
+        self._tenants: dict[Connection, int] = {}
         self._silent: set[Connection] = set()
         """The connections that have not sent HELLO yet."""
 
     def enter(self, connection: Connection) -> bool:
         """Admit a connection, or reject it and return False if over the limit. Call :meth:`leave` if it was
         admitted."""
-        if not self._address_limit.enter(host_of(connection)):
+        if not self.limit.enter(host_of(connection)):
             text = f"this {self._server} has too many connections"
             self.turn_away(connection, Refusal(Code.OVERLOADED, text, 1000))
             return False
@@ -308,9 +402,14 @@ class NewConnections:
         asyncio.get_running_loop().call_later(HELLO_TIMEOUT_S, self._expect_hello, connection)
         return True
 
+    def assign(self, connection: Connection, tenant: int) -> None:
+        """Count an authenticated connection for its tenant instead of its address, or raise ``Overloaded``."""
+        self.limit.assign(host_of(connection), None, tenant)
+        self._tenants[connection] = tenant
+
     def leave(self, connection: Connection) -> None:
         self._silent.discard(connection)
-        self._address_limit.leave(host_of(connection))
+        self.limit.leave(host_of(connection), self._tenants.pop(connection, None))
 
     def _expect_hello(self, connection: Connection) -> None:
         if connection in self._silent:

@@ -15,6 +15,8 @@ from typing import Any, Final
 
 from holdfast.protocol.limits import CONNECTIONS_MAX
 
+from .connections import SPARE_PART
+
 THRESHOLDS: Final = (5_000, 5, 2_000)
 """The garbage collector's thresholds, chosen to keep its pauses short.
 
@@ -149,7 +151,7 @@ def prepare(log: logging.Logger, fronts: int) -> None:
         resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
     except (OSError, ValueError):
         hard = soft  # Some systems allow fewer files than the hard limit that they report.
-    wanted = fronts * CONNECTIONS_MAX + OTHER_FILES
+    wanted = fronts * (CONNECTIONS_MAX + 2 * CONNECTIONS_MAX // SPARE_PART) + OTHER_FILES
     if hard != resource.RLIM_INFINITY and hard < wanted:
         log.warning(
             "this process may open too few files for all connections: raise the limit (ulimit -Hn, or LimitNOFILE= of "

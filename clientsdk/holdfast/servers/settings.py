@@ -26,6 +26,8 @@ from holdfast.protocol.characters import PYTHONS
 from holdfast.protocol.durations import typed_seconds
 from holdfast.protocol.join_tokens import parse_join_token
 from holdfast.protocol.limits import (
+    CONNECTIONS_MAX,
+    CONNECTIONS_PER_ADDRESS_MAX,
     ELECTION_TIMEOUT_S,
     ELECTION_TIMEOUT_S_ABOVE,
     ELECTION_TIMEOUT_S_MAX,
@@ -134,6 +136,13 @@ def _count(text: str) -> int:
         return typed_integer(text)
     except ValueError:
         raise ValueError(f"must be a non-negative integer below 2^63, got {quoted(text)}") from None
+
+
+def _connections(text: str) -> int:
+    with contextlib.suppress(ValueError):
+        if 1 <= (count := typed_integer(text)) <= CONNECTIONS_MAX:
+            return count
+    raise ValueError(f"must be an integer from 1 to {CONNECTIONS_MAX}, got {quoted(text)}")
 
 
 def ratio(text: str) -> float:
@@ -320,6 +329,16 @@ SETTINGS: Final = (
     Setting(
         "plaintext", (ROUTER,), "allow connections with other machines without TLS", read=typed_flag,
         of=bool, default=False,
+    ),
+    Setting(
+        "connections-per-address", (ROUTER,),
+        "maximum connections per port from one address that have not sent an API key yet", "N", read=_connections,
+        of=int, default=CONNECTIONS_PER_ADDRESS_MAX,
+    ),
+    Setting(
+        "connections-per-tenant", (ROUTER,),
+        "maximum connections of one tenant on each of the SDK, HTTP and Redis ports", "N", read=_connections,
+        of=int, default=CONNECTIONS_MAX,
     ),
     Setting(
         "meta-silence", (ROUTER,), "reject new work after this many seconds without the meta group", "SECONDS",

@@ -28,13 +28,13 @@ from ..operations.error_statuses import IdempotencyConflict
 from ..operations.holdings import Holding
 from ..operations.recipe_requests import Claim, Observe, Offer, Withdraw
 from ..operations.request_limits import CallLimit
-from ..operations.requests import Batch, HoldLock, Watch, takes_from_holder
+from ..operations.requests import Batch, HoldLock, Resume, Watch, takes_from_holder
 from ..operations.streams import Observing, Shown
 from ..traces.recent import Trace
 from ..traces.tracer import Tracer, log_answer
 from . import docs_page, event_stream, openapi, responses
 from .arriving import ArrivingBodies
-from .connection import HEAD_TOO_LARGE, HEADER_BYTES_MAX, TENANT
+from .connection import HEAD_TOO_LARGE, HEADER_BYTES_MAX
 from .endpoints import ADMINISTER, ENDPOINTS, Endpoint
 from .idempotency import FirstAnswers, request_id, told_again
 from .problem_details import details_of
@@ -196,6 +196,17 @@ class Application:
     def _caller(self, request: Request) -> Caller:
         return self._operations.caller(key_of(request), request.address)
 
+    def _counted(self, request: Request, caller: Caller, *, priority: bool = False) -> Caller:
+        """Count the connection for the caller's tenant. Beyond the tenant's limit, it serves one priority request."""
+        try:
+            request.exchange.authenticated(caller.tenant)
+        except Overloaded as error:
+            if priority:
+                return msgspec.structs.replace(caller, is_in_reserve=True)
+            self._operations.count_refused(caller, error)
+            raise
+        return caller
+
     async def _healthz(self, request: Request) -> ASGIApp:
         return responses.json_of({"ok": True})
 
@@ -209,7 +220,7 @@ class Application:
 
     async def _exposition(self, request: Request) -> ASGIApp:
         """Serve Prometheus metrics: this router's to the operator, and to a tenant its own for the whole cluster."""
-        caller = self._caller(request)
+        caller = self._counted(request, self._caller(request))
         if caller.tenant == OPERATOR:
             media_type, body = await self._metrics.page(request.field(b"accept"))
         else:
@@ -228,13 +239,13 @@ class Application:
     # Event streams.
 
     async def _watch(self, request: Request) -> ASGIApp:
-        caller = self._caller(request)
+        caller = self._counted(request, self._caller(request))
         asked = read_query(request, Watch)
         with self._operations.recent_callers.note("HTTP", caller), self._call_limit.of(caller.tenant, priority=False):
             return self._shown(request, caller, await self._operations.watch(caller, asked))
 
     async def _observe(self, request: Request) -> ASGIApp:
-        caller = self._caller(request)
+        caller = self._counted(request, self._caller(request))
         asked = read_query(request, Observe)
         with self._operations.recent_callers.note("HTTP", caller), self._call_limit.of(caller.tenant, priority=False):
             return self._shown(request, caller, await self._operations.observe(caller, asked))
@@ -294,7 +305,7 @@ class Application:
         task = asyncio.current_task()
         assert task is not None, "a request is served in a task"
         caller = caller_of(request)
-        request.scope["state"][TENANT] = caller.tenant
+        caller = self._counted(request, caller, priority=endpoint.priority and endpoint.asked is not Resume)
         self._under_way[task] = caller.principal.key
         # Do not trace administration requests. The console's own requests would evict the traces that it displays.
         wanted = (self._tracer.ratio or request.has(b"traceparent")) and endpoint is not ADMINISTER

@@ -25,7 +25,7 @@ from starlette.types import ASGIApp, Message, Scope
 from holdfast.errors import BadMessage, Overloaded
 from holdfast.protocol.limits import BUSY_RETRY_MS, STALLED_S, UNFINISHED_S
 from holdfast.protocol.stream import notice_silence
-from holdfast.servers.connections import AddressLimit
+from holdfast.servers.connections import ConnectionLimit
 
 from ..traces.recent import Trace
 from ..traces.tracer import log_fields
@@ -49,15 +49,17 @@ class HttpConnection(asyncio.Protocol):
     """One client connection. It counts against the connection limits, and it is closed if the client is too slow to
     finish a request or to read a response."""
 
-    def __init__(self, application: ASGIApp, address_limit: AddressLimit, others: set[HttpConnection]) -> None:
+    def __init__(self, application: ASGIApp, address_limit: ConnectionLimit, others: set[HttpConnection]) -> None:
         """Create the protocol. Once connected, it adds itself to ``others``, the set of all open connections."""
         self._application = application
-        self._address_limit = address_limit
+        self._limit = address_limit
         self._others = others
         self.loop = asyncio.get_running_loop()
         self.transport: asyncio.Transport
         self._origin: str | None = None
         """The client address under which the connection is counted, or None while it is not counted."""
+        self._tenant: int | None = None
+        """The tenant of the latest authenticated request. The connection counts for it instead of its address."""
         self._scheme = "http"
         self._client: tuple[str, int] | None = None
         self._parser = _parser(self)
@@ -101,7 +103,7 @@ class HttpConnection(asyncio.Protocol):
         if peer:
             self._client = (str(peer[0]), int(peer[1]))
         origin = self._client[0] if self._client is not None else ""
-        if not self._address_limit.enter(origin):
+        if not self._limit.enter(origin):
             self.transport.write(FULL)
             transport.close()
             return
@@ -112,6 +114,16 @@ class HttpConnection(asyncio.Protocol):
             self._scheme = "https"
         self.loop.call_later(FIRST_REQUEST_S, self._close_if_no_request)
 
+    def assign(self, tenant: int) -> None:
+        """Count the connection for a tenant. If that has no room, raise ``Overloaded`` and close after the response."""
+        if tenant != self._tenant and self._origin is not None:
+            try:
+                self._limit.assign(self._origin, self._tenant, tenant)
+            except Overloaded:
+                self.stopping = True
+                raise
+            self._tenant = tenant
+
     def _close_if_no_request(self) -> None:
         came = self._messages > 1 or (self._messages == 1 and not self._in_head)
         if not came and not self.transport.is_closing():
@@ -120,7 +132,7 @@ class HttpConnection(asyncio.Protocol):
     def connection_lost(self, exc: Exception | None) -> None:
         if self._origin is None:
             return
-        self._address_limit.leave(self._origin)
+        self._limit.leave(self._origin, self._tenant)
         self._origin = None
         self._others.discard(self)
         for timer in (self._unfinished, self._stalled, self._idle):
@@ -482,6 +494,11 @@ class Exchange:
         self.gone = self.has_hung_up = False
         """Two flags: ``gone`` is true once the connection is closed, and ``has_hung_up`` is true if the client closed
         it. A client that has merely become unreachable may still be running."""
+
+    def authenticated(self, tenant: int) -> None:
+        """Record the request's tenant. Raise ``Overloaded`` if it has too many connections."""
+        self.scope["state"][TENANT] = tenant
+        self._connection.assign(tenant)
 
     def described(self, took_s: float) -> dict[str, object]:
         """Return the log fields that describe this request."""

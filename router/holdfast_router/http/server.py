@@ -10,7 +10,7 @@ from typing import Final
 from holdfast.protocol.addresses import join_address
 from holdfast.protocol.limits import CONNECTIONS_MAX, CONNECTIONS_PER_ADDRESS_MAX
 from holdfast.protocol.tls import Certificates
-from holdfast.servers.connections import Acceptor, AddressLimit
+from holdfast.servers.connections import Acceptor, ConnectionLimit
 from holdfast.servers.logs import LogThrottle
 from holdfast.servers.telemetry.metrics import Instruments
 
@@ -43,6 +43,7 @@ class HttpServer:
         console: ConsoleRoutes,
         tls: Certificates | None = None,
         cors_origins: Iterable[str] = (),
+        limit: ConnectionLimit | None = None,
     ) -> None:
         self._application = Application(
             operations,
@@ -55,13 +56,14 @@ class HttpServer:
             cors_origins=cors_origins,
         )
         self.key_gone = self._application.key_gone
-        self._address_limit = AddressLimit(CONNECTIONS_MAX, CONNECTIONS_PER_ADDRESS_MAX)
+        self._limit = limit or ConnectionLimit(CONNECTIONS_MAX, CONNECTIONS_PER_ADDRESS_MAX)
         self._connections: set[HttpConnection] = set()
         self._log_throttle = LogThrottle()
         self._acceptor = Acceptor(
-            lambda: HttpConnection(self._application.asgi, self._address_limit, self._connections),
+            lambda: HttpConnection(self._application.asgi, self._limit, self._connections),
             tls=(lambda: tls.listening) if tls is not None else None,
             on_failed=self._on_failed,
+            queued_max=self._limit.per_address,
         )
         self.address = ""
 

@@ -14,7 +14,7 @@ from msgspec.structs import replace
 from holdfast.protocol.errors import HoldfastError
 from holdfast.protocol.limits import STALLED_S, UNFINISHED_S
 from holdfast.protocol.stream import notice_silence
-from holdfast.servers.connections import AddressLimit
+from holdfast.servers.connections import ConnectionLimit
 
 from .pacing import FREE_STEPS, Budget
 from .protocol import ANONYMOUS_BYTES_MAX, COMMAND_BYTES_MAX, Parser, ProtocolError, encode
@@ -63,14 +63,14 @@ class RespConnection(asyncio.Protocol):
         self,
         session: Session,
         run: Callable[[Work], Coroutine[None, None, Reply]],
-        address_limit: AddressLimit,
+        address_limit: ConnectionLimit,
         others: set[RespConnection],
         on_invalid: Callable[[str, str], None],
     ) -> None:
         """Create the protocol. Once connected, it adds itself to ``others``."""
         self.session = session
         self._run = run
-        self._address_limit = address_limit
+        self._limit = address_limit
         self._others = others
         self._on_invalid = on_invalid
         self._loop = asyncio.get_running_loop()
@@ -93,7 +93,7 @@ class RespConnection(asyncio.Protocol):
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast(asyncio.Transport, transport)
         self.session.address = str((transport.get_extra_info("peername") or ("",))[0])
-        if not self._address_limit.enter(self.session.address):
+        if not self._limit.enter(self.session.address):
             self._transport.write(_FULL)
             transport.close()
             return
@@ -186,7 +186,7 @@ class RespConnection(asyncio.Protocol):
             self._transport.close()
         elif self in self._others:
             self._others.remove(self)
-            self._address_limit.leave(self.session.address)
+            self._limit.leave(self.session.address, self.session.tenant)
 
     def _start_commands(self) -> bool:
         """Start commands from the buffer, and return True if no complete one is left and writing is not paused."""

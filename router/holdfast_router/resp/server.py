@@ -11,7 +11,7 @@ from holdfast.protocol.addresses import join_address
 from holdfast.protocol.errors import HoldfastError, Unavailable
 from holdfast.protocol.limits import CONNECTIONS_MAX, CONNECTIONS_PER_ADDRESS_MAX
 from holdfast.protocol.tls import Certificates
-from holdfast.servers.connections import Acceptor, AddressLimit
+from holdfast.servers.connections import Acceptor, ConnectionLimit
 from holdfast.servers.logs import LogThrottle
 
 from ..meta.directory import Gone
@@ -39,18 +39,27 @@ log = logging.getLogger("holdfast.router")
 class RespServer:
     """The router's listener for Redis clients. If ``tls`` is given, it supplies the certificate for each connection."""
 
-    def __init__(self, operations: Operations, tracer: Tracer, tls: Certificates | None = None) -> None:
+    def __init__(
+        self,
+        operations: Operations,
+        tracer: Tracer,
+        tls: Certificates | None = None,
+        limit: ConnectionLimit | None = None,
+    ) -> None:
         self._operations = operations
         self._tracer = tracer
         self._scripts = ScriptCache()
         self._budgets: defaultdict[int, Budget] = defaultdict(Budget)
-        self._address_limit = AddressLimit(CONNECTIONS_MAX, CONNECTIONS_PER_ADDRESS_MAX)
+        self._limit = limit or ConnectionLimit(CONNECTIONS_MAX, CONNECTIONS_PER_ADDRESS_MAX)
         self._call_limit = CallLimit(COMMANDS_MAX, operations.count_overloaded)
         self.connections: set[RespConnection] = set()
         """The connections that are open or still have running commands."""
         self._log_throttle = LogThrottle()
         self._acceptor = Acceptor(
-            self.protocol, tls=(lambda: tls.listening) if tls is not None else None, on_failed=self._log_refused
+            self.protocol,
+            tls=(lambda: tls.listening) if tls is not None else None,
+            on_failed=self._log_refused,
+            queued_max=self._limit.per_address,
         )
         self.address = ""
 
@@ -59,8 +68,8 @@ class RespServer:
         self.address = join_address(*await self._acceptor.listen(host, port))
 
     def protocol(self) -> RespConnection:
-        session = Session(self._operations, self._scripts, self._budgets)
-        return RespConnection(session, self._run, self._address_limit, self.connections, self._log_refused)
+        session = Session(self._operations, self._scripts, self._budgets, self._limit)
+        return RespConnection(session, self._run, self._limit, self.connections, self._log_refused)
 
     def _log_refused(self, address: str, why: str) -> None:
         if self._log_throttle.due(address):

@@ -10,8 +10,9 @@ from typing import Final, TypeVar
 
 from msgspec import Struct
 
-from holdfast.protocol.errors import HoldfastError
+from holdfast.protocol.errors import HoldfastError, Overloaded
 from holdfast.protocol.redact import without_secrets
+from holdfast.servers.connections import ConnectionLimit
 
 from ..operations import Caller, Operations
 from ..operations.key_procedure import PRIORITY_STEPS_MAX
@@ -89,7 +90,10 @@ def error_reply(error: Error | HoldfastError) -> Error:
 class Session:
     """Interprets the commands of one connection in their order."""
 
-    def __init__(self, operations: Operations, scripts: ScriptCache, budgets: Mapping[int, Budget]) -> None:
+    def __init__(
+        self, operations: Operations, scripts: ScriptCache, budgets: Mapping[int, Budget], limit: ConnectionLimit
+    ) -> None:
+        self._limit = limit
         self._operations = operations
         self._scripts = scripts
         self._budgets = budgets
@@ -230,8 +234,19 @@ class Session:
 
     # Authentication.
 
+    @property
+    def tenant(self) -> int | None:
+        return None if self.caller is None else self.caller.tenant
+
     def _authenticate(self, password: bytes) -> None:
-        self.caller = self._operations.caller(password.decode("latin-1"), self.address)
+        caller = self._operations.caller(password.decode("latin-1"), self.address)
+        try:
+            self._limit.assign(self.address, self.tenant, caller.tenant)
+        except Overloaded as error:
+            self._operations.count_refused(caller, error)
+            self.has_quit = True
+            raise Error("ERR max number of clients reached") from None  # Libraries recognize this text.
+        self.caller = caller
         self.pacer.budget = self._budgets[self.caller.tenant]
 
     def _hello(self, arguments: list[bytes]) -> Reply:

@@ -46,7 +46,7 @@ from holdfast.protocol.stream import Connection
 from holdfast.protocol.tenants import OPERATOR, Principal
 from holdfast.protocol.tls import Certificates
 from holdfast.protocol.tracing import decode_traced_request
-from holdfast.servers.connections import Acceptor, NewConnections, host_of
+from holdfast.servers.connections import Acceptor, ConnectionLimit, NewConnections, host_of
 
 from ..dispatch.decoders import decode_leases
 from ..dispatch.records import PendingBatch
@@ -102,6 +102,7 @@ class ClientListener:
         on_waits: Callable[[ClientConnection, int, bytes], None],
         on_rejected: Callable[[ClientConnection, bytes], None],
         on_closed: Callable[[ClientConnection], None],
+        limit: ConnectionLimit | None = None,
     ) -> None:
         self._directory = directory
         directory.on_gone(self._close_gone)
@@ -124,12 +125,15 @@ class ClientListener:
         """The router's internal connections, which it uses on behalf of HTTP and gRPC callers."""
         self._early: dict[Connection, Hello] = {}
         """The handshakes that are waiting because the router cannot reach the meta group."""
-        self._new = NewConnections("router")
+        self._new = NewConnections("router", limit)
 
     def acceptor(self, tls: Certificates | None) -> Acceptor:
         """Return an acceptor that passes new connections to this listener."""
         return Acceptor(
-            self.protocol, tls=(lambda: tls.listening) if tls is not None else None, on_failed=self._new.log_refused
+            self.protocol,
+            tls=(lambda: tls.listening) if tls is not None else None,
+            on_failed=self._new.log_refused,
+            queued_max=self._new.limit.per_address,
         )
 
     def protocol(self) -> Connection:
@@ -295,6 +299,7 @@ class ClientListener:
         assert meta is not None, "a fresh or confirmed directory has a record"
         try:
             principal = self._directory.authenticate(hello.key, host_of(connection))
+            self._new.assign(connection, principal.tenant)
         except HoldfastError as error:
             self._turn_away(connection, refusal_of(error))
             return

@@ -10,7 +10,7 @@ import httpx
 import pytest
 import uvloop
 
-from holdfast.servers.connections import AddressLimit
+from holdfast.servers.connections import ConnectionLimit
 from holdfast_router.http import application, connection, request, server
 from holdfast_router.http.connection import EXCHANGE, HttpConnection
 from holdfast_router.operations.request_limits import RESERVE_PART
@@ -146,7 +146,7 @@ async def test_disconnect_callback_runs_immediately_if_client_has_already_hung_u
 
     mine, theirs = socket.socketpair()
     transport, _ = await loop.create_connection(
-        lambda: HttpConnection(application, AddressLimit(1, 1), set()), sock=mine
+        lambda: HttpConnection(application, ConnectionLimit(1, 1), set()), sock=mine
     )
     theirs.send(b"GET / HTTP/1.1\r\n\r\n")
     await over
@@ -166,7 +166,7 @@ def test_client_that_disconnects_while_it_waits_for_100_continue_causes_no_error
         loop = asyncio.get_running_loop()
         received = loop.create_future()
         mine, theirs = socket.socketpair()
-        await loop.create_connection(lambda: HttpConnection(application, AddressLimit(1, 1), set()), sock=mine)
+        await loop.create_connection(lambda: HttpConnection(application, ConnectionLimit(1, 1), set()), sock=mine)
         theirs.send(b"POST / HTTP/1.1\r\nExpect: 100-continue\r\nContent-Length: 1\r\n\r\n")
         return await asyncio.wait_for(received, 10)
 
@@ -188,7 +188,7 @@ async def test_cancelled_handler_can_send_final_chunk_while_write_buffer_is_full
         await send({"type": "http.response.body", "body": b"the end"})
 
     mine, theirs = socket.socketpair()
-    connection = HttpConnection(application, AddressLimit(1, 1), set())
+    connection = HttpConnection(application, ConnectionLimit(1, 1), set())
     await loop.create_connection(lambda: connection, sock=mine)
     theirs.send(b"GET / HTTP/1.1\r\n\r\n")
     async with asyncio.timeout(10):

@@ -332,10 +332,10 @@ async def test_client_that_stops_reading_is_not_read_from_and_then_disconnected(
     assert sent < 64 << 20
 
 
-async def test_connections_from_one_address_are_limited(node, router, monkeypatch):
+async def test_anonymous_connections_from_one_address_are_limited(node, router, monkeypatch):
     monkeypatch.setattr(server, "CONNECTIONS_PER_ADDRESS_MAX", 1)
     async with listening(router, node.key) as dial:
-        first = await dial()
+        first = await dial(None)
         assert await (await dial(None)).until_closed() == b"-ERR max number of clients reached\r\n"
         first.writer.close()
         await until(lambda: not router.resp.connections)

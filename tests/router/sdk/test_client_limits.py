@@ -13,7 +13,7 @@ from holdfast.protocol.limits import FAILED_LOGINS_BURST, FAILED_LOGINS_EVERY_S,
 from holdfast.protocol.messages import Msg, Refusal, decode_refusal
 from holdfast.protocol.stream import pack
 from holdfast.servers import connections
-from holdfast.servers.connections import AddressLimit
+from holdfast.servers.connections import ConnectionLimit
 from holdfast_router.sdk.connection import EARLY_MAX, OUTSTANDING_MAX, ClientConnection
 from tests.router.sdk.listening import Router, hello, turned_away
 from tests.shard.node.processes import Caller
@@ -59,10 +59,10 @@ async def test_invalid_keys_are_throttled_per_address_without_blocking_valid_key
     assert await turned_away(await router.caller((Msg.HELLO, hello(key="hf_wrong")))) == Code.UNAUTHENTICATED
 
 
-async def test_connections_above_address_limit_are_rejected_until_one_closes(
+async def test_connections_above_tenant_limit_are_rejected_until_one_closes(
     router: Router, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(router.listener._new, "_address_limit", AddressLimit(100, 2))
+    monkeypatch.setattr(router.listener._new, "limit", ConnectionLimit(per_address=1, per_tenant=2))
     first, second = await welcomed(router), await welcomed(router)
     told = await refusal(await router.caller((Msg.HELLO, hello())))
     assert (told.code, told.retry_after_ms) == (Code.OVERLOADED, 1000)
