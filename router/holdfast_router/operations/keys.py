@@ -32,7 +32,7 @@ from .error_statuses import problem_of
 from .key_procedure import FREE, PRIORITY_STEPS_MAX, Procedure, write
 from .key_state import NONE, Key, KeyState, Locked
 from .local_link import ask
-from .requests import Acquire, Batch, Done, Get, ListLocks, Release, Renew, Renewed, Watch
+from .requests import Acquire, Batch, Done, Get, GetOne, ListLocks, Release, ReleaseOne, Renew, Renewed, Watch
 from .streams import Shown
 
 T = TypeVar("T")
@@ -170,7 +170,7 @@ class KeyOperations:
 
         ``program`` gets the position of a name and its key.
         """
-        kind = Get if is_read or caller.principal.role == KeyRole.READ else Release
+        kind = GetOne if is_read or caller.principal.role == KeyRole.READ else ReleaseOne
         procedures: dict[int, Procedure[T]] = {}
 
         async def run_one(at: int) -> object:

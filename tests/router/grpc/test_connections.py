@@ -304,7 +304,7 @@ async def test_silent_unauthenticated_calls_do_not_block_authenticated_calls(
 ) -> None:
     """This also covers unary methods, whose calls are counted before their message arrives."""
     monkeypatch.setattr(server, "CALLS_MAX", 4)
-    monkeypatch.setattr(calls, "STRANGERS_MAX", 2)
+    monkeypatch.setattr(server, "STRANGERS_MAX", 2)
     monkeypatch.setattr(server, "STRANGERS_MAX", 2)
     monkeypatch.setattr(standard, "STANDARD_MAX", 2)
     monkeypatch.setattr(server, "STANDARD_MAX", 2)
@@ -354,7 +354,7 @@ async def test_call_that_never_sends_its_message_times_out(
 async def test_unauthenticated_calls_above_total_limit_are_rejected_immediately(
     monkeypatch: pytest.MonkeyPatch, listening: Listening
 ) -> None:
-    monkeypatch.setattr(calls, "STRANGERS_MAX", 1)
+    monkeypatch.setattr(server, "STRANGERS_MAX", 1)
     monkeypatch.setattr(calls, "FIRST_MESSAGE_S", PATIENCE_S)
     front = await listening()
     async with grpc.aio.insecure_channel(front.front.address) as channel:

@@ -349,7 +349,8 @@ async def test_holders_can_renew_and_release_at_in_flight_limit(
         assert (await http.post("/v1/renew", json=held)).status_code == 200
         assert (await http.post(f"/v1/sessions/{session}/keepalive", json={})).status_code == 200
         assert (await http.delete(f"/v1/sessions/{session}")).status_code == 200
-        assert (await http.post("/v1/batch", json={"operations": [{"op": "renew", **held}]})).status_code == 503
+        assert (await http.post("/v1/batch", json={"operations": [{"op": "renew", **held}]})).status_code == 200
+        assert (await http.post("/v1/batch", json={"operations": [{"op": "check", **held}]})).status_code == 503
         assert (await http.post("/v1/release", json=held)).status_code == 200
         for each in waiting:
             each.cancel()
