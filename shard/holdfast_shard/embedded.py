@@ -91,18 +91,20 @@ class _Group:
 class EmbeddedService:
     """Responds to SDK messages as a router would. ``unix_s`` determines the first fencing tokens."""
 
-    welcome: Final = Welcome(
-        PROTOCOL_VERSION, CLUSTER, TENANT, signing_key=signing_key(CLUSTER, TENANT), role=KeyRole.ADMIN
-    )
-
     def __init__(self, clock_ms: Callable[[], int], unix_s: float, send: Send) -> None:
         self._clock_ms = clock_ms
         self._send = send
+        self._ahead_ms = int(unix_s * 1000) - clock_ms()
         self._groups = {number: _Group(number, clock_ms, send) for number in GROUPS}
         owners = b"".join(self._owner(slot).number.to_bytes(2, "little") for slot in range(SLOTS))
         self._table = encode(SlotTable(1, owners))
         for group in self._groups.values():
             group.tick(Control(stamp=stamp_of(unix_s)))
+
+    @property
+    def welcome(self) -> Welcome:
+        key, wall_ms = signing_key(CLUSTER, TENANT), self._ahead_ms + self._clock_ms()
+        return Welcome(PROTOCOL_VERSION, CLUSTER, TENANT, signing_key=key, role=KeyRole.ADMIN, wall_ms=wall_ms)
 
     def _owner(self, slot: int) -> _Group:
         return self._groups[GROUPS[slot % len(GROUPS)]]

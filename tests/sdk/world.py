@@ -99,6 +99,7 @@ class Peer:
 
     def connect(self) -> None:
         if not self.core.connected:
+            self.core.set_router_time(int(self.world.now_ms))
             self.core.start(TENANT)
             self.core.message(Msg.TABLE, 0, 0, encode(TABLE))
             self.core.message(Msg.ROLES, 0, 0, encode([leader.role for leader in self.world.leaders.values()]))

@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import pytest
 
-from holdfast.protocol.levels import COORDINATING, NEWEST
+from holdfast.protocol.levels import COORDINATING, HARDENED, NEWEST
 from holdfast_shard.node import service
 from tests.simulation.plan import Client, Fault, Outage, Plan, Step, with_outage, with_robbed_agent
 from tests.simulation.run import run
@@ -124,8 +124,9 @@ def test_dead_group_hurts_neither_callers_nor_sessions_of_a_healthy_group() -> N
 
 
 @pytest.mark.long
-def test_holders_move_to_restarted_routers_while_the_meta_group_is_down() -> None:
-    _check_outage(Outage(0, ways=("sdk", "http")))
+@pytest.mark.parametrize("level", [HARDENED, NEWEST])
+def test_holders_move_to_restarted_routers_while_the_meta_group_is_down(level: int) -> None:
+    _check_outage(Outage(0, ways=("sdk", "http")), level)
 
 
 @pytest.mark.long

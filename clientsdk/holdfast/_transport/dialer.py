@@ -227,6 +227,7 @@ class Dialer:
         self._wake_dialer()
 
     def _connected(self, welcome: Welcome, peer: str) -> None:
+        self.core.set_router_time(welcome.wall_ms)
         self.core.finds_deadlocks = welcome.finds_deadlocks
         self.core.local_refusals.is_accepted = welcome.counts_refusals
         self.core.start(welcome.tenant, welcome.signing_key, welcome.role, welcome.prefix)

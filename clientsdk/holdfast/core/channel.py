@@ -12,7 +12,7 @@ from math import inf
 from typing import Final
 
 from holdfast.protocol.errors import OutcomeUnknown
-from holdfast.protocol.frames import Status
+from holdfast.protocol.frames import Options, Status
 from holdfast.protocol.limits import ANSWERS_PER_CLIENT_MAX, OPERATIONS_PER_BATCH_MAX
 from holdfast.protocol.messages import Msg
 
@@ -86,12 +86,12 @@ class WriteChannel(ReadChannel):
             for caller, kind in zip(parked.callers, parked.kinds, strict=True):
                 caller.answered(kind, _MOVED, 0, 0, None, 0, 0.0)
 
-    def registered(self, client: int) -> None:
+    def registered(self, client: int, registration: Options | None = None) -> None:
         """Switch to a new client number and restart the sequence numbers.
 
         Batches that were sent under the old client number still get a response or a rejection.
         """
-        self.client = client
+        self.client, self.registration = client, registration
         self.next_seq = 1
         self._unanswered = {}
         self._parts = {}

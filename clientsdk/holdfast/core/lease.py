@@ -10,6 +10,8 @@ import msgspec
 
 from holdfast.protocol.errors import Code, HoldfastError, Rejected
 from holdfast.protocol.frames import (
+    CHOSEN_CLIENT_MIN,
+    NONCE_BYTES,
     Event,
     EventKind,
     HoldsView,
@@ -21,7 +23,8 @@ from holdfast.protocol.frames import (
     decode_answers,
     encode,
 )
-from holdfast.protocol.levels import HARDENED
+from holdfast.protocol.levels import DISTRIBUTED, HARDENED
+from holdfast.protocol.limits import TOKEN_MAX
 from holdfast.protocol.messages import GroupRole, Msg, Refusal, Request
 
 from .batch import NOBODY
@@ -467,6 +470,8 @@ class GroupClient:
         flush."""
         self._is_described = False
         """Whether the group has been sent the description of this client's process."""
+        self._may_choose = True
+        """Whether the client may choose its next number. It may not if the group has just rejected such a number."""
         self._registering = 0
         """The number of the registration request in flight, or 0."""
         self._register_ms = 0.0
@@ -508,6 +513,22 @@ class GroupClient:
     # Registration.
 
     def _register(self, now_ms: float) -> None:
+        ahead_ms = self.runtime.router_ahead_ms
+        if self.level >= DISTRIBUTED and ahead_ms is not None and self._may_choose:
+            self._choose_number(int(now_ms + ahead_ms))
+        else:
+            self._request_number(now_ms)
+
+    def _choose_number(self, unix_ms: int) -> None:
+        """Register with the first batch. The time is the router's, because a client's clock that is far ahead would
+        later cost all of the tenant's new clients this shortcut."""
+        rng = self.runtime.rng
+        number = self.reads.client = rng.randint(CHOSEN_CLIENT_MIN, TOKEN_MAX)
+        registration = Options(request=rng.randbytes(NONCE_BYTES), limit=unix_ms, change=self.runtime.process)
+        self.writes.registered(number, registration)
+        self._is_described = True
+
+    def _request_number(self, now_ms: float) -> None:
         if now_ms < self._register_ms:
             self.runtime.wake(self._register_ms)
             return
@@ -551,6 +572,7 @@ class GroupClient:
 
     def unregistered(self) -> None:
         """End all leases and register again. The group has forgotten this client, so its leases expired long ago."""
+        self._may_choose = self.writes.registration is None
         self.writes.unregister()
         self.reads.client = 0
         self.early.clear()

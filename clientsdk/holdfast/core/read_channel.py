@@ -15,7 +15,16 @@ import msgspec
 
 from holdfast.protocol._distance import Distance
 from holdfast.protocol.errors import Code, HoldfastError, InvalidArgument, OutcomeUnknown, Throttled, Unavailable
-from holdfast.protocol.frames import Kind, OperationBatch, Options, Status, decode_answers, encode, is_priority
+from holdfast.protocol.frames import (
+    REGISTRATION,
+    Kind,
+    OperationBatch,
+    Options,
+    Status,
+    decode_answers,
+    encode,
+    is_priority,
+)
 from holdfast.protocol.limits import (
     DEADLINE_MS_MAX,
 )
@@ -102,7 +111,10 @@ class ReadChannel:
         self._runtime = runtime
         self.group = group
         self.client = 0
-        """The client number that the group assigned, or 0 before registration."""
+        """The client's number in the group, or 0 before registration."""
+        self.registration: Options | None = None
+        """The registration of a number that the client has chosen. Every write batch carries it until the group has
+        responded to one, because any of them may arrive first."""
         self.queue: deque[Batch] = deque()
         """The unsent batches, oldest first."""
         self._open: Batch | None = None
@@ -407,10 +419,11 @@ class ReadChannel:
     def _encode(self, batch: Batch, now_ms: float, watermark: int, seqs: Sequence[int]) -> None:
         batch.client = self.client
         batch.seqs = seqs
+        options = batch.options if self.registration is None else {**batch.options, REGISTRATION: self.registration}
         batch.encoded = encode(
             OperationBatch(
                 self.client, watermark, bytes(batch.kinds), list(seqs), batch.names, batch.leases, batch.tokens,
-                batch.ttls, batch.waits, batch.options,
+                batch.ttls, batch.waits, options,
             )
         )  # fmt: skip
         batch.sent_ms = now_ms
@@ -458,6 +471,8 @@ class ReadChannel:
             self._forget(batch)
             if statuses and statuses[0] == _UNREGISTERED:
                 self._unregistered(batch)
+            elif self.registration is not None and batch.client == self.client:
+                self.registration = None
             if batch.voided:
                 self._fail_voided(batch, statuses)
             # Compiled code indexes lists much faster than it iterates over a ``zip``.

@@ -97,6 +97,8 @@ class Runtime:
         """The function that makes the driver reconnect at once. It is set while the driver is in no hurry."""
         self.process = b""
         """The packed description of the client's process, which each group receives once, or empty."""
+        self.router_ahead_ms: float | None = None
+        """The router's Unix time minus ``clock``, or None if the router does not report its time."""
         self.vouched = False
         """Whether the callers are known to own the sessions that they name.
 
@@ -128,6 +130,10 @@ class Runtime:
         """The response time of the latest lazy release."""
         self.may_defer = True
         """Whether lazy releases wait at all. They must not if the clock stands still, as it does in the test kit."""
+
+    def set_router_time(self, unix_ms: int) -> None:
+        """Record the time in a router's WELCOME, which is 0 if the router is from an earlier release."""
+        self.router_ahead_ms = unix_ms - self.clock() if unix_ms else None
 
     def check_open(self) -> None:
         """Raise :class:`ClientClosed` if the client is closing or closed."""

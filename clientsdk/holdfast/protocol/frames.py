@@ -280,6 +280,16 @@ class OperationBatch(Struct, array_like=True, gc=False, forbid_unknown_fields=Tr
     options: dict[int, Options]
 
 
+REGISTRATION: Final = -1
+"""The position in a batch's options at which a client registers the number that it has chosen (level 6 and up).
+
+``request`` is a random nonce, ``limit`` the Unix time of the choice in milliseconds, and ``change`` the process.
+"""
+NONCE_BYTES: Final = 16
+CHOSEN_CLIENT_MIN: Final = 1 << 52
+"""The lowest number that a client may choose. The highest is ``TOKEN_MAX``. Groups assign only lower numbers."""
+
+
 class Stamped(Struct, array_like=True, gc=False, forbid_unknown_fields=True):
     """A batch as a router forwards it, with its tenant and each operation's slot (two bytes, little endian)."""
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import time
 from collections import OrderedDict, deque
 from collections.abc import Callable, Iterable, Mapping
 from random import SystemRandom
@@ -125,6 +126,7 @@ class LocalLink:
         self.core.vouched = True  # Session handles are signed, so a caller can only use its own sessions.
         self._connection = LocalConnection(self.core)
         listener.admit(self._connection, Principal(tenant, "", KeyRole.ADMIN))
+        self.core.set_router_time(int(time.time() * 1000))
         self.core.start(tenant)
         self.core.message(Msg.TABLE, 0, 0, encode(table))
         self.core.message(Msg.ROLES, 0, 0, encode(roles))

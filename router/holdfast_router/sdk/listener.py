@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import time
 from collections import OrderedDict
 from collections.abc import Callable, Collection
 from functools import partial
@@ -321,6 +322,7 @@ class ClientListener:
             signing_key=self._signing_key_of(principal.tenant),
             role=principal.role,
             prefix=principal.prefix,
+            wall_ms=int(time.time() * 1000),
             finds_deadlocks=True,
             counts_refusals=True,
         )

@@ -128,7 +128,10 @@ class ClientTable:
 
     def register(self, tenant: Tenant) -> Client:
         tenant.last_client += 1
-        client = Client(tenant.last_client, tenant, self.clock)
+        return self.add_client(tenant, tenant.last_client)
+
+    def add_client(self, tenant: Tenant, number: int) -> Client:
+        client = Client(number, tenant, self.clock)
         self.touch_client(client)
         self.put_client(client)
         return client
@@ -145,6 +148,7 @@ class ClientTable:
         tenant = client.tenant.number
         del self.clients[bucket_of(tenant, client.number)][(tenant, client.number)]
         client.tenant.clients -= 1
+        client.tenant.forgotten_ms = max(client.tenant.forgotten_ms, client.chosen_ms)
         if not client.tenant.clients:
             # Only imported records can remain, because a client is retained at least as long as its request ids.
             client.tenant.request_ids.remove_expired(self.clock)

@@ -8,6 +8,9 @@ from typing import Any, Final
 
 from holdfast.protocol import limits
 from holdfast.protocol.frames import (
+    CHOSEN_CLIENT_MIN,
+    NONCE_BYTES,
+    REGISTRATION,
     Answers,
     Event,
     Kind,
@@ -20,11 +23,12 @@ from holdfast.protocol.frames import (
     Totals,
     encode,
 )
-from holdfast.protocol.levels import COORDINATING, DELEGATING, HARDENED, REVOKING
+from holdfast.protocol.levels import COORDINATING, DELEGATING, DISTRIBUTED, HARDENED, REVOKING
 from holdfast.protocol.limits import (
     CLAIM_NAMES_PER_BATCH_MAX,
     OPERATIONS_PER_BATCH_MAX,
     SLOTS,
+    TOKEN_MAX,
 )
 from holdfast.protocol.usage import FAILED_ACQUIRES, FAILURES, GROUP_REFUSALS, Failures, GroupUsage
 
@@ -157,7 +161,10 @@ class LockMachine(BaseMachine):
             return self._system(batch, memoryview(stamped.slots).cast("H"))
         if batch.client == 0:
             return self._register(stamped.tenant, batch)
-        client = self._lock_table.client(stamped.tenant, batch.client)
+        if REGISTRATION in batch.options and self.level >= DISTRIBUTED:
+            client = self._register_chosen(stamped.tenant, batch.client, batch.options[REGISTRATION])
+        else:
+            client = self._lock_table.client(stamped.tenant, batch.client)
         if client is None:
             return all_answered(count, Status.UNREGISTERED)
         self._dispatcher.claims.names_left = CLAIM_NAMES_PER_BATCH_MAX
@@ -176,6 +183,26 @@ class LockMachine(BaseMachine):
                     describe(client, batch.options.get(0, PLAIN_OPTIONS).change)
                 return Answers(bytes([Status.OK]), [client.number], [0], {})
         return all_answered(len(batch.kinds), Status.UNREGISTERED)
+
+    def _register_chosen(self, tenant: int, number: int, registration: Options) -> Client | None:
+        """Return the client that chose ``number``, and create it if it is new. Return None to reject its batch.
+
+        A late copy must not create a forgotten client again, because its operations would be applied twice. A
+        registration must therefore be newer than those of all forgotten clients. That holds whatever the clocks show.
+        """
+        nonce, chosen_ms = registration.request, registration.limit
+        if not CHOSEN_CLIENT_MIN <= number <= TOKEN_MAX or len(nonce) != NONCE_BYTES:
+            return None
+        client = self._lock_table.client(tenant, number)
+        if client is not None:
+            return client if client.nonce == nonce and client.chosen_ms == chosen_ms else None
+        row = self._lock_table.tenant(tenant)
+        if row.is_gone or chosen_ms <= row.forgotten_ms:
+            return None
+        client = self._lock_table.add_client(row, number)
+        client.nonce, client.chosen_ms = nonce, chosen_ms
+        describe(client, registration.change)
+        return client
 
     def _system(self, batch: OperationBatch, slots: memoryview) -> Answers:
         """Apply a batch from tenant 0, which stands for the service itself."""

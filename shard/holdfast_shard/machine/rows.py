@@ -69,10 +69,10 @@ class Tenant(Timed):
     """
 
     __slots__ = (
-        "_key_owner", "account", "awaited", "clients", "crowd_steps", "delegated", "held", "held_max", "is_strained",
-        "last_client", "last_order", "last_token", "metadata_max", "number", "offered", "offers", "pools", "refused",
-        "request_ids", "seen", "sessions", "sessions_max", "timers", "tree", "ttl_max", "version", "waiters",
-        "waiters_max", "waiters_per_lock", "wanted", "work",
+        "_key_owner", "account", "awaited", "clients", "crowd_steps", "delegated", "forgotten_ms", "held", "held_max",
+        "is_strained", "last_client", "last_order", "last_token", "metadata_max", "number", "offered", "offers",
+        "pools", "refused", "request_ids", "seen", "sessions", "sessions_max", "timers", "tree", "ttl_max", "version",
+        "waiters", "waiters_max", "waiters_per_lock", "wanted", "work",
     )  # fmt: skip
 
     def __init__(
@@ -92,6 +92,8 @@ class Tenant(Timed):
         """The latest fencing token. It never decreases, so the tokens of every lock increase. Each tenant has its own
         token and client counters, so that gaps reveal nothing about other tenants."""
         self.last_client = stamp << CLIENTS_PER_SECOND_BITS
+        self.forgotten_ms = 0
+        """The highest ``chosen_ms`` among the clients that the group has forgotten."""
         self.held = self.waiters = self.sessions = 0
         self.delegated: dict[DelegatedHold, None] = {}
         """The delegated holds that have not been recalled, in token order."""
@@ -210,13 +212,17 @@ class Client(Timed):
     """
 
     __slots__ = (
-        "answers", "caller", "ended", "leases", "number", "process", "processes", "recalled", "seen", "sender",
-        "tenant", "watermark",
+        "answers", "caller", "chosen_ms", "ended", "leases", "nonce", "number", "process", "processes", "recalled",
+        "seen", "sender", "tenant", "watermark",
     )  # fmt: skip
 
     def __init__(self, number: int, tenant: Tenant, seen: int) -> None:
         self.number = number
         self.tenant = tenant
+        self.nonce = b""
+        self.chosen_ms = 0
+        """The time in the ``REGISTRATION`` of a client that chose its own number, or 0. It is not on the group
+        clock."""
         self.watermark = 1
         self.answers: dict[int, Answer] = {}
         self.leases: dict[int, Lease] = {}

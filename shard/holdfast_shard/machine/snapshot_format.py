@@ -65,6 +65,8 @@ class TenantRow(Row):
     totals: Totals | None = None
     # From level 5 on:
     failures: Failures | None = None
+    # From level 6 on:
+    forgotten_ms: int = 0
 
 
 class UnfreedRow(Row):
@@ -125,6 +127,9 @@ class ClientRow(Row):
     # From level 5 on:
     process: str = ""
     processes: list[tuple[int, str]] = []
+    # From level 6 on:
+    nonce: bytes = b""
+    chosen_ms: int = 0
 
 
 class HistoryRow(Row):

@@ -218,7 +218,7 @@ class _Import:
             tenant = lock_table.tenant(saved.quota_share.tenant)
             tenant.allot(saved.quota_share)
             tenant.last_token, tenant.last_client = saved.last_token, saved.last_client
-            tenant.last_order = saved.last_order
+            tenant.last_order, tenant.forgotten_ms = saved.last_order, saved.forgotten_ms
             if tenant.is_gone:
                 lock_table.watch_gone(tenant, saved.seen)
         for number, tasks in row.deferred:
@@ -226,7 +226,7 @@ class _Import:
 
     def _client(self, row: ClientRow) -> None:
         client = Client(row.number, self._lock_table.tenant(row.tenant), row.seen)
-        client.watermark = row.watermark
+        client.watermark, client.nonce, client.chosen_ms = row.watermark, row.nonce, row.chosen_ms
         client.answers = dict(row.answers)
         client.process, client.processes = row.process, dict(row.processes) or None
         client.ended = {number: (when, reason, text) for number, when, reason, text in row.ended}

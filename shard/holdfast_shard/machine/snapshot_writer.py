@@ -240,6 +240,8 @@ def _tenant_rows(lock_table: LockTable) -> list[_Fields]:
             row = (*row, tenant.last_order, tenant.account.totals(lock_table.clock))
         if lock_table.level >= HARDENED:
             row = (*row, tenant.account.copy_failures())
+        if tenant.forgotten_ms:
+            row = (*row, tenant.forgotten_ms)
         rows.append(row)
     return rows
 
@@ -294,7 +296,10 @@ def _unfreed_row(item: Lease | Hold | Waiter) -> UnfreedRow:
 def _client_row(client: Client, answers: list[tuple[int, Answer]]) -> _Fields:
     ended = [(number, *entry) for number, entry in client.ended.items()]
     row = (client.number, client.tenant.number, client.watermark, client.seen, answers, ended)
-    return (*row, client.process, list((client.processes or {}).items())) if client.process or client.processes else row
+    described = (*row, client.process, list((client.processes or {}).items()))
+    if client.nonce:
+        return (*described, client.nonce, client.chosen_ms)
+    return described if client.process or client.processes else row
 
 
 def _sessions(client: Client) -> Iterator[Session]:

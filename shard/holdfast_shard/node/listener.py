@@ -12,7 +12,7 @@ from itertools import islice
 from typing import Final
 
 from holdfast.protocol.errors import Code, HoldfastError, Unauthenticated
-from holdfast.protocol.frames import UNREADABLE, Event, encode
+from holdfast.protocol.frames import CHOSEN_CLIENT_MIN, UNREADABLE, Event, encode
 from holdfast.protocol.levels import HARDENED, KNOWN, OLDEST
 from holdfast.protocol.limits import (
     HELLO_BYTES_MAX,
@@ -329,7 +329,8 @@ class Listener:
         for sender in senders:
             key = (sender.tenant, sender.batch.client)
             before = routes.get(key)
-            if before is caller or not machine.knows(key[0], key[1]):
+            # A client that chose its number may be registering in this batch.
+            if before is caller or not (key[1] >= CHOSEN_CLIENT_MIN or machine.knows(key[0], key[1])):
                 continue
             if before is not None:
                 former[key] = before

@@ -69,7 +69,7 @@ async def test_dropped_link_is_freed_without_the_garbage_collector(node: Node, r
     """A router freezes its long-lived objects, and would never collect their cycles."""
 
     def groups() -> int:
-        return sum(isinstance(each, GroupClient) for each in gc.get_objects())
+        return sum(type(each) is GroupClient for each in gc.get_objects())
 
     gc.disable()
     try:

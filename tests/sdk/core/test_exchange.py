@@ -286,7 +286,7 @@ def test_client_registers_once_per_group(world: World) -> None:
     peer = world.peer()
     for n in range(10):
         held(peer.lock(name_in(1, f"lock{n}")))
-    assert world.kinds().count(Kind.REGISTER) == 1
+    assert world.counts()["clients"] == 1
 
 
 def test_registration_is_retried(world: World) -> None:

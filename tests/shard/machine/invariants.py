@@ -113,7 +113,7 @@ def check_rows(machine: LockMachine) -> None:
             assert key == (client.tenant.number, client.number)
             assert lock_table.tenants[client.tenant.number] is client.tenant
             clients[client.tenant.number] = clients.get(client.tenant.number, 0) + 1
-            assert 0 < client.number <= client.tenant.last_client
+            assert client.nonce or 0 < client.number <= client.tenant.last_client
             assert all(seq >= client.watermark for seq in client.answers)
             holds = [lease.only for lease in client.leases.values() if isinstance(lease.only, DelegatedHold)]
             assert (client.recalled or set()) == {hold.lease.number for hold in holds if hold.answer_until}

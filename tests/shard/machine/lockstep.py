@@ -15,10 +15,13 @@ import msgspec
 from msgspec.structs import replace
 
 from holdfast.protocol.frames import (
+    CHOSEN_CLIENT_MIN,
     EACH_CALLER,
     FOLLOWS_TABLE_UNHELD,
     GONE,
     LEFT,
+    NONCE_BYTES,
+    REGISTRATION,
     SDK_HELD,
     Attributed,
     HoldsView,
@@ -31,7 +34,7 @@ from holdfast.protocol.frames import (
     decode_group_request,
     encode,
 )
-from holdfast.protocol.levels import COORDINATING, STAMP_MIN
+from holdfast.protocol.levels import COORDINATING, DISTRIBUTED, STAMP_MIN
 from holdfast.protocol.limits import DELEGATED_TOKENS_MAX, FREED_PER_ENTRY_MAX, SLOTS
 from holdfast.protocol.names import slot_of
 from holdfast.protocol.redis_keys import FOREVER
@@ -81,6 +84,7 @@ class Caller:
     watermark: int = 1
     leases: list[int] = field(default_factory=list)
     sessions: list[int] = field(default_factory=list)
+    registration: Options | None = None
 
 
 @dataclass(slots=True)
@@ -205,12 +209,15 @@ class World:
 
     def _do(self, step: Do) -> None:
         caller = self.callers[step.who % len(self.callers)]
-        if self.reference.client(caller.tenant, caller.number) is None and not step.unanswered:
+        is_new = caller.registration is not None and not caller.seq
+        if self.reference.client(caller.tenant, caller.number) is None and not (step.unanswered or is_new):
             caller = self._join(Join(caller.tenant), step.who % len(self.callers))
         caller.seq += 1
         op = self._operation(caller, step)
         caller.watermark = max(caller.watermark, caller.seq - step.unanswered)
         stamp = stamped(caller.tenant, section(caller.number, caller.watermark, [op]))
+        if caller.registration is not None and caller.seq <= 3:
+            stamp.batch.options[REGISTRATION] = caller.registration
         if self.reference.level >= COORDINATING and step.who != 2:
             # The third client uses a router that does not know about the new level yet.
             who = EACH_CALLER if op.options and op.options.change else f"key{step.who} 10.0.0.{op.seq % 3}"
@@ -306,8 +313,12 @@ class World:
     def _join(self, step: Join, instead: int | None = None) -> Caller:
         """Register a new client, or re-register one that has expired."""
         self._close()
-        answers = self._apply(self.term, [[stamped(step.tenant, section(0, 0, [Op(Kind.REGISTER)]))]])
-        caller = Caller(answers[0][0][0][1], step.tenant)
+        if self.reference.level >= DISTRIBUTED and self.index % 4:
+            registration = Options(request=self.index.to_bytes(NONCE_BYTES), limit=1 + self.real_ms)
+            caller = Caller(CHOSEN_CLIENT_MIN + self.index, step.tenant, registration=registration)
+        else:
+            answers = self._apply(self.term, [[stamped(step.tenant, section(0, 0, [Op(Kind.REGISTER)]))]])
+            caller = Caller(answers[0][0][0][1], step.tenant)
         if instead is None:
             self.callers.append(caller)
         else:
@@ -421,7 +432,7 @@ class World:
         for caller in self.callers:
             for tenant in (1, 2):
                 assert machine.knows(tenant, caller.number) == (reference.client(tenant, caller.number) is not None)
-        known = {*reference.allotted, *reference.client_numbers}
+        known = {*reference.allotted, *reference.client_numbers, *reference.choosers}
         assert set(machine.tenant_numbers()) == known, "a tenant that is gone leaves no row"
         due, true = machine.due_ms(), reference.due()
         assert (due is None) == (true is None)

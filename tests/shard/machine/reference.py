@@ -141,6 +141,10 @@ class Reference(Book):
             self.clients.append(Client(number, stamped.tenant, self.clock))
             return [(Status.OK, number, 0, None)]
         client = self.client(stamped.tenant, section.client)
+        if self.level >= 6 and -1 in section.options:
+            chosen = (section.options[-1].limit, section.options[-1].request)
+            client = client or self._choose(stamped.tenant, section.client, chosen)
+            client = client if client and chosen[1] and client.chosen == chosen else None
         if client is None:
             return [(Status.UNREGISTERED, 0, 0, None)] * len(section.kinds)
         client.seen = self.clock
@@ -148,6 +152,17 @@ class Reference(Book):
         client.answers = {seq: answer for seq, answer in client.answers.items() if seq >= client.watermark}
         caller = stamped.caller if isinstance(stamped, Attributed) else ""
         return [self._once(client, asked) for asked in operations_of(section, caller)]
+
+    def _choose(self, tenant: int, number: int, chosen: tuple[int, bytes]) -> Client | None:
+        if number.bit_length() != 53 or len(chosen[1]) != 16:
+            return None
+        earlier = self.choosers.setdefault(tenant, [])
+        forgotten = [each.chosen[0] for each in earlier if self.client(tenant, each.number) is not each]
+        if self.quota_share(tenant).version == GONE or chosen[0] <= max(forgotten, default=0):
+            return None
+        earlier.append(Client(number, tenant, self.clock, chosen=chosen))
+        self.clients.append(earlier[-1])
+        return earlier[-1]
 
     def _system(self, asked: Asked) -> Answer:
         quota_share = asked.options.quota_share

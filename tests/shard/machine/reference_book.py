@@ -36,6 +36,8 @@ class Book:
         self.clock = 0
         self.tokens: dict[int, list[int]] = {}
         """Every token issued to each tenant."""
+        self.choosers: dict[int, list[Client]] = {}
+        """All clients that ever chose their number, by tenant."""
         self.client_numbers: dict[int, list[int]] = {}
         """Every client number issued to each tenant."""
         self.clients: list[Client] = []
@@ -184,7 +186,8 @@ class Book:
             self.marks = [mark for mark in self.marks if mark.name[0] != tenant]
             keys = [lease for lease in self.leases if lease.client.tenant == tenant]
             doomed += sorted(keys, key=lambda lease: (lease.deadline, lease.number))
-            for rows in () if keys else (self.gone, self.allotted, self.tokens, self.client_numbers, self.diaries):
+            by_tenant = (self.gone, self.allotted, self.tokens, self.client_numbers, self.choosers, self.diaries)
+            for rows in () if keys else by_tenant:
                 rows.pop(tenant, None)
         for times in (self.ended_requests, self.robberies):
             for key in [key for key, when in times.items() if when + REQUEST_ID_MS <= clock]:

@@ -19,6 +19,8 @@ class Client:
     answers: dict[int, tuple[int, int, int, object]] = field(default_factory=dict)
     ended: list[tuple[int, int, int, str]] = field(default_factory=list)
     """The (time, lease or ticket number, reason, text) of each ended lease or ticket."""
+    chosen: tuple[int, bytes] = (0, b"")
+    """The time and nonce of a client that chose its number."""
 
     @property
     def known_as(self) -> tuple[int, int]:

@@ -1,0 +1,34 @@
+"""Bugs in how a client registers with its first batch."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from holdfast_shard.machine import LockMachine
+from holdfast_shard.machine.client_table import ClientTable
+
+from .mutant import Mutant, Promise, Selection, patch
+
+_TESTS = (Selection(("tests/shard/machine/test_registration.py",)),)
+_FORGET, _REGISTER = ClientTable.forget_client, LockMachine._register_chosen
+
+
+def _forgets_without_a_trace(self: ClientTable, client: Any) -> None:
+    _FORGET(self, client)
+    client.tenant.forgotten_ms = 0
+
+
+def _ignores_the_nonce(self: LockMachine, tenant: int, number: int, registration: Any) -> Any:
+    return self._lock_table.client(tenant, number) or _REGISTER(self, tenant, number, registration)
+
+
+MUTANTS = (
+    Mutant(
+        "registration: a late first batch brings a forgotten client back", Promise.ONCE,
+        patch(ClientTable, "forget_client", _forgets_without_a_trace), _TESTS,
+    ),
+    Mutant(
+        "registration: two clients share a number", Promise.ONE_HOLDER,
+        patch(LockMachine, "_register_chosen", _ignores_the_nonce), _TESTS,
+    ),
+)  # fmt: skip

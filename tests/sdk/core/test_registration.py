@@ -1,0 +1,67 @@
+"""A client registers with its first batch where it can, and with a separate request elsewhere."""
+
+from __future__ import annotations
+
+import pytest
+
+from holdfast.core.lock import State
+from holdfast.protocol.frames import REGISTRATION, Kind, decode_batch
+from holdfast.protocol.levels import HARDENED, NEWEST
+from holdfast.protocol.limits import CLIENT_IDLE_MS
+from tests.sdk.service import Leader, name_in
+from tests.sdk.world import Peer, World, held
+
+NAME = name_in(1)
+
+
+def test_only_the_first_batch_carries_the_registration(world: World) -> None:
+    held(world.peer().lock(NAME)).release()
+    world.settle()
+    assert world.kinds() == [Kind.ACQUIRE, Kind.RELEASE]
+    assert [REGISTRATION in decode_batch(batch).options for _, batch in world.copies] == [True, False]
+
+
+@pytest.mark.parametrize(("level", "router_ms"), [(HARDENED, 1), (NEWEST, 0)])
+def test_older_group_or_router_gets_a_separate_registration(world: World, level: int, router_ms: int) -> None:
+    world.leaders[1] = Leader(1, lambda: world.now_ms, level)
+    peer = world.peer()
+    peer.core.set_router_time(router_ms)
+    held(peer.lock(NAME))
+    assert world.kinds() == [Kind.REGISTER, Kind.ACQUIRE]
+
+
+def test_first_batch_whose_response_is_lost_is_applied_once(world: World) -> None:
+    peer = world.peer()
+    lock = peer.lock(NAME)
+    lock.acquire()
+    world.flush()
+    world.deliver_up(peer)
+    peer.cut()
+    peer.connect()
+    world.settle()
+    assert (lock.state(), world.counts()["clients"]) == (State.HELD, 1)
+
+
+def test_cancel_that_overtakes_the_first_batch_undoes_it(world: World) -> None:
+    peer = world.peer()
+    lock = peer.lock(NAME)
+    lock.acquire()
+    world.flush()
+    lock.give_up()
+    world.step(1000)
+    peer.up.reverse()
+    world.settle()
+    assert (world.kinds(), world.counts()["held"]) == ([Kind.CANCEL, Kind.ACQUIRE], 0)
+
+
+@pytest.mark.parametrize("is_behind", [False, True])
+def test_forgotten_client_needs_a_separate_registration_only_if_the_router_clock_is_behind(
+    world: World, peer: Peer, is_behind: bool
+) -> None:
+    world.step(CLIENT_IDLE_MS + 1000)
+    if is_behind:
+        peer.core.set_router_time(1)
+    lock = peer.lock(NAME)
+    lock.acquire()
+    world.pass_time(100)
+    assert (lock.state(), Kind.REGISTER in world.kinds()) == (State.HELD, is_behind)
