@@ -13,8 +13,8 @@ from .mutant import Mutant, Promise, Selection, patch
 _OUTAGES = (Selection(("tests/router/operations/test_session_outages.py",)),)
 
 
-async def _announces_nothing(self: Parts, group: object) -> bool:
-    return False
+async def _announces_nothing(self: Parts, group: object) -> dict[int, Note]:
+    return {}
 
 
 def _trusts_the_notes(self: Survey, group: int, known: dict[int, int] | None) -> bool:

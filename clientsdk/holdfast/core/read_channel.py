@@ -154,6 +154,11 @@ class ReadChannel:
         return bool(self.queue or self.urgent or self._parked)
 
     @property
+    def round_trip_s(self) -> float:
+        """The round trip time if the group is distant, and otherwise 0."""
+        return self._distance.round_trip_s
+
+    @property
     def is_idle(self) -> bool:
         """Whether the channel has no batch and is not throttled, so that it needs no flush and no timer."""
         return not (self._in_flight or self.resend or self.free_ms or self.waiting)

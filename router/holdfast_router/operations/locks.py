@@ -61,7 +61,7 @@ from .requests import (
     lock_state,
 )
 from .resumable import HeldNames, HoldSecrets, ResumableHolding
-from .session_parts import Parts, is_missing
+from .session_parts import Parts, is_missing, why_over
 from .sessions import check_unsealed, keep_part
 from .signed_text import CURSOR, SESSION, Cursor, SessionKey, TextSigner
 
@@ -355,9 +355,14 @@ async def _hand_over(parts: Parts, hold: Hold) -> float:
     for _ in range(ANNOUNCEMENTS_MAX if parts.is_noted(group) else 0):
         if answer.status != Status.OK or answer.detail is True:
             break
-        is_noted = await parts.announce(hold.group)
-        answer = await move()  # This confirms that the part that was extended still has the hold.
-        if not is_noted or parts.key.home_group in (0, group):
+        notes = await parts.announce(hold.group)
+        # The move confirms that the part that was extended still has the hold. Its detail proves that it came second.
+        extended, answer = await asyncio.gather(parts.keep(hold.group, notes=notes), move())
+        if extended.status not in (Status.OK, Status.CHANGED):
+            raise why_over(extended)
+        if answer.detail is not True:
+            answer = await move()
+        if not notes or parts.key.home_group in (0, group):
             break
     if answer.status != Status.OK:
         raise _why_not(answer, hold.name, hold.token)

@@ -50,7 +50,7 @@ PATIENCE_PART: Final = 8
 PATIENCE_MS_MIN: Final = 250
 PATIENCE_MS_MAX: Final = 1_000
 """After the first group has responded, the others get ``1 / PATIENCE_PART`` of the session's TTL, within these
-limits."""
+limits. The round trip of a distant group is added, up to the maximum."""
 
 _Call = Callable[[GroupClient], Awaitable[Answer]]
 
@@ -263,7 +263,8 @@ class Parts:
             await asyncio.wait(pending(), return_when=asyncio.FIRST_COMPLETED)
         awaited = pending(with_leader=not insist)
         while awaited:
-            await asyncio.wait(awaited, timeout=self.patience_s)
+            far_s = max(self.core.group(number).writes.round_trip_s for number in tasks)
+            await asyncio.wait(awaited, timeout=min(self.patience_s + far_s, PATIENCE_MS_MAX / 1000))
             awaited = pending(with_leader=True) if insist else []
 
     async def keep(self, group: GroupClient, change: int = 0, notes: Mapping[int, Note] | None = None) -> Answer:
@@ -325,11 +326,11 @@ class Parts:
     async def write(self, notes: Mapping[int, Note], groups: Iterable[int]) -> Responses:
         return await self.each(lambda group: self.keep(group, notes=notes), groups)
 
-    async def announce(self, group: GroupClient) -> bool:
-        """Note in the other parts that the part in ``group`` holds locks, and then extend that part.
+    async def announce(self, group: GroupClient) -> dict[int, Note]:
+        """Note in the other parts that the part in ``group`` holds locks, and return the notes for that part.
 
-        A keepalive that missed the note arrived before the extension, so it has not promised a later deadline. Returns
-        False if the home part had to do without a note.
+        The caller must then extend the part with these notes. A keepalive that missed the announcement arrived before
+        the extension, so it has not promised a later deadline. There are no notes if the home part had to do without.
         """
         home = self.key.home_group
         survey = await self.survey()
@@ -355,10 +356,7 @@ class Parts:
             if not home or any(survey.note(number).holds for number in others):
                 raise _cannot_note(min(others))
             notes = {}
-        answer = await self.keep(group, notes=notes)
-        if answer.status not in (Status.OK, Status.CHANGED):
-            raise why_over(answer)
-        return bool(notes)
+        return notes
 
     def _has_witness(self, group: int, written: Responses) -> bool:
         """Return False if a group that was added later has been announced in none of the session's first groups."""

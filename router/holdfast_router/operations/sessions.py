@@ -5,7 +5,7 @@ id, so any router can serve any session. :mod:`.session_parts` has the rules for
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Awaitable, Callable, Iterable, Mapping
 from contextlib import suppress
 from functools import partial
 from hashlib import blake2b
@@ -30,7 +30,7 @@ from holdfast.protocol.session_notes import Note, PartView
 from holdfast.protocol.tenants import KeyRole, Quotas
 
 from .callers import Caller
-from .local_link import Leaders, ask, gather_page
+from .local_link import Answer, Leaders, ask, gather_page
 from .requests import (
     CreateSession,
     Done,
@@ -108,14 +108,14 @@ class SessionOperations:
         parts = self._parts(caller, asked.session)
         key = parts.key
         await check_unsealed(parts)
-        kept = await _keep_parts(parts, asked, known)
+        kept, listed = await _keep_parts(parts, asked, known)
         is_whole = not (kept.silent or kept.missing)
         locks: list[HeldLock] | UnsetType = UNSET
         lost: list[LostLock] = []
         more_lost = False
-        has_news = not asked.seen or not is_whole or any(one.status == Status.CHANGED for one in kept.answers.values())
+        has_news = _has_news(asked, kept)
         with after_a_change():
-            views = await _views(parts, kept.answers, 0) if has_news else {}
+            views = await _views(parts, kept.answers, 0, listed) if has_news else {}
             await check_unsealed(parts)
         if has_news:
             prefix = caller.principal.prefix
@@ -262,8 +262,7 @@ def _can_seal(parts: Parts, groups: range, opened: Responses) -> bool:
 
 async def _seal(parts: Parts, last_group: int, opened: Responses, *, is_shared: bool) -> Responses:
     """Store the session's incarnation in the parts that were opened, and extend them to the full TTL."""
-    read = _whole(await parts.each(parts.read_any, opened.answers, insist=True))
-    views = {number: msgspec.convert(answer.detail, PartView) for number, answer in sorted(read.answers.items())}
+    views = await _opened_parts(parts, opened)
     incarnation = _incarnation(views) if is_shared else b""
     if is_shared or last_group <= 2:
         incarnation = sealed_incarnation(incarnation, last_group, min(views) if last_group <= 2 else 0)
@@ -278,11 +277,23 @@ async def _seal(parts: Parts, last_group: int, opened: Responses, *, is_shared: 
     )
     if earlier != incarnation:
         # An earlier attempt created the session with other parts. The new parts must not replace any that have ended.
-        kept = await _keep_parts(parts, KeepSession(session=""), {})
+        kept, _ = await _keep_parts(parts, KeepSession(session=""), {})
         parts.key = replace(parts.key, absent_group=max((*kept.silent, *kept.missing), default=0))
         return kept
     notes = dict.fromkeys(opened.silent, Note(is_excused=True))
     return _whole(await parts.each(lambda group: parts.seal(group, views[group.number], notes), views, insist=True))
+
+
+async def _opened_parts(parts: Parts, opened: Responses) -> dict[int, PartView]:
+    """Return the opener and incarnation of each part. They need no read if this attempt has opened all of them."""
+    answers = {parts.core.group(number): answer for number, answer in sorted(opened.answers.items())}
+    if all(answer.status == Status.OK and group.level >= HARDENED for group, answer in answers.items()):
+        return {
+            group.number: PartView(0, False, (group.writes.client, answer.seq), b"", b"", b"", False)
+            for group, answer in answers.items()
+        }
+    read = _whole(await parts.each(parts.read_any, opened.answers, insist=True))
+    return {number: msgspec.convert(answer.detail, PartView) for number, answer in sorted(read.answers.items())}
 
 
 def _whole(responses: Responses) -> Responses:
@@ -294,25 +305,57 @@ def _whole(responses: Responses) -> Responses:
     return responses
 
 
-async def _keep_parts(parts: Parts, asked: KeepSession, known: Mapping[int, int]) -> Responses:
-    """Extend the reachable parts, and update their notes. Raise an error unless the caller can do without the rest."""
-    seen = known if asked.seen else None
+async def _keep_parts(parts: Parts, asked: KeepSession, known: Mapping[int, int]) -> tuple[Responses, Responses]:
+    """Extend the reachable parts, and update their notes. Raise an error unless the caller can do without the rest.
 
-    async def attempt(*, insist: bool) -> tuple[Responses, Survey | None, list[int]]:
+    Return the responses to the keepalives and, if they had news, the lists of locks that were read after them.
+    """
+    seen = known if asked.seen else None
+    respond_at = asyncio.get_running_loop().time() + parts.patience_s
+
+    async def attempt(*, insist: bool) -> tuple[Responses, Responses, Survey | None, list[int]]:
         kept = await parts.keep_all(known, insist=insist)
         with kept.as_change():
-            survey = await _survey_if_needed(parts, kept)
-            return kept, survey, [] if asked.allow_partial else _needed(kept, survey, seen)
+            if _has_news(asked, kept):
+                listing = parts.each(partial(_list_locks, parts, 0), list(kept.answers))
+                survey, listed = await asyncio.gather(_survey_if_needed(parts, kept), listing)
+            else:
+                survey, listed = await _survey_if_needed(parts, kept), Responses()
+            return kept, listed, survey, [] if asked.allow_partial else _needed(kept, survey, seen)
 
-    kept, survey, needed = await attempt(insist=False)
-    if needed or await _reopen(parts, survey, seen):
+    kept, listed, survey, needed = await attempt(insist=False)
+    if needed or await _reopen(parts, survey, seen, respond_at):
         with kept.as_change():
-            kept, survey, needed = await attempt(insist=bool(needed))
+            kept, listed, survey, needed = await attempt(insist=bool(needed))
     with kept.as_change():
         kept.require(needed)
     if survey is not None and (news := survey.news()):
-        await parts.write(news, survey.parts)
-    return kept
+        await _run_upkeep(partial(parts.write, news, survey.parts), respond_at)
+    return kept, listed
+
+
+def _has_news(asked: KeepSession, kept: Responses) -> bool:
+    """Return whether the response to a keepalive must list the session's locks."""
+    is_changed = any(answer.status == Status.CHANGED for answer in kept.answers.values())
+    return bool(is_changed or kept.silent or kept.missing) or not asked.seen
+
+
+async def _run_upkeep(work: Callable[[], Awaitable[object]], respond_at: float) -> bool:
+    """Run work that only prepares a session for an outage, and return whether it has succeeded by ``respond_at``.
+
+    Distant groups need longer than a keepalive may take, so the work then continues in the background.
+    """
+
+    async def run() -> bool:
+        with suppress(TimeoutError, HoldfastError):
+            async with asyncio.timeout(OPENING_MS / 1000):
+                await work()
+                return True
+        return False
+
+    task = asyncio.create_task(run())  # The timer of its timeout keeps the task alive.
+    await asyncio.wait([task], timeout=max(respond_at - asyncio.get_running_loop().time(), 0))
+    return task.done() and task.result()
 
 
 async def _survey_if_needed(parts: Parts, kept: Responses) -> Survey | None:
@@ -352,10 +395,10 @@ def _needed(kept: Responses, survey: Survey | None, seen: Mapping[int, int] | No
     return [number for number in kept.silent if survey.may_hold(number, seen)]
 
 
-async def _reopen(parts: Parts, survey: Survey | None, seen: Mapping[int, int] | None) -> bool:
+async def _reopen(parts: Parts, survey: Survey | None, seen: Mapping[int, int] | None, respond_at: float) -> bool:
     """Try to open the missing parts and those in new groups, so that the session survives the next outage.
 
-    Return whether any was opened.
+    Return whether any was opened by ``respond_at``.
     """
     numbers = [*serving_groups(parts.core)[parts.last_group :]]
     if survey is not None:
@@ -363,11 +406,7 @@ async def _reopen(parts: Parts, survey: Survey | None, seen: Mapping[int, int] |
     # No part is opened while a group is down. That includes the meta group, without which routers refuse OPEN.
     if not numbers or any(map(parts.is_down, range(META_GROUP, max(parts.last_group, *numbers) + 1))):
         return False
-    with suppress(TimeoutError, HoldfastError):
-        async with asyncio.timeout(parts.patience_s):
-            await parts.reopen(numbers)
-            return True
-    return False
+    return await _run_upkeep(partial(parts.reopen, numbers), respond_at)
 
 
 class Kept(Struct, frozen=True):
@@ -387,15 +426,15 @@ async def keep_part(core: ClientCore, group: GroupClient, key: SessionKey, chang
 
 async def _first_views(parts: Parts) -> dict[int, HoldsView]:
     """Return the state of the parts with which a session without notes was created, without their locks."""
-    return await _views(parts, range(1, parts.formed_groups + 1), WITHOUT_ROWS)
+    return await _views(parts, range(1, parts.formed_groups + 1), WITHOUT_ROWS, Responses())
 
 
-async def _views(parts: Parts, groups: Iterable[int], token: int) -> dict[int, HoldsView]:
-    """Return the session's state in these groups, by group number.
+async def _views(parts: Parts, groups: Iterable[int], token: int, listed: Responses) -> dict[int, HoldsView]:
+    """Return the session's state in these groups, by group number. Read it unless ``listed`` has it.
 
     If any read fails, the first error is raised after all have finished.
     """
-    reads = (_holds(parts.core, parts.core.group(number), parts.reference(number), token) for number in groups)
+    reads = (_holds(parts, parts.core.group(number), token, listed.answers.get(number)) for number in groups)
     views: dict[int, HoldsView] = {}
     for result in await asyncio.gather(*reads, return_exceptions=True):
         if isinstance(result, BaseException):
@@ -425,8 +464,12 @@ def _check_incarnation(key: SessionKey, views: dict[int, HoldsView]) -> None:
         raise SessionLost(Reason.EXPIRED, (), "a retry of the request that created it has opened a new session")
 
 
-async def _holds(core: ClientCore, group: GroupClient, session: bytes, token: int) -> tuple[int, HoldsView]:
-    answer = await ask(core, Kind.HOLDS, "", token, Options(session=session), group=group)
+async def _list_locks(parts: Parts, token: int, group: GroupClient) -> Answer:
+    return await ask(parts.core, Kind.HOLDS, "", token, Options(session=parts.reference(group.number)), group=group)
+
+
+async def _holds(parts: Parts, group: GroupClient, token: int, listed: Answer | None) -> tuple[int, HoldsView]:
+    answer = listed or await _list_locks(parts, token, group)
     if answer.status != Status.OK:
         raise refusal(answer.status, answer.detail, "", None)
     view = msgspec.convert(answer.detail, HoldsView)
