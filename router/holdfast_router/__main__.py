@@ -16,6 +16,7 @@ import uvloop
 from holdfast.protocol.addresses import split_address
 from holdfast.protocol.redact import without_secrets
 from holdfast.protocol.tls import Certificates, TlsFiles, TlsUnusable
+from holdfast.servers._systemd import report_start
 from holdfast.servers.connections import ConnectionLimit
 from holdfast.servers.expiry import warn_of_expiry
 from holdfast.servers.formation import FormationError, read_formation
@@ -85,11 +86,18 @@ async def _run(options: argparse.Namespace, tls: _Tls) -> None:
     settle_collector()
     router.heed_signals()
     expiry = asyncio.create_task(warn_of_expiry([tls.clients, tls.nodes], log))
+    # A router cannot distinguish a cluster that is down from one that it does not reach.
+    start = asyncio.create_task(report_start(lambda: _why_unready(router), lambda: not router.ready))
     print(json.dumps(listening_line(router)), flush=True)
     try:
         await router.serve()
     finally:
         expiry.cancel()
+        start.cancel()
+
+
+async def _why_unready(router: Router) -> str:
+    return "" if router.ready else "the router does not reach the leaders"
 
 
 @dataclass(frozen=True, slots=True)

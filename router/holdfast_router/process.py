@@ -27,6 +27,7 @@ from holdfast.servers.formation import FormationFile
 from holdfast.servers.telemetry.histogram import percentiles_ms
 from holdfast.servers.telemetry.metrics import Instruments, single
 
+from ._start_addresses import StartAddresses
 from .admin.audit import Auditor
 from .admission.limiter import LocalLimiter, RateLimiter, SharedLimiter
 from .admission.priority import PriorityBudgets
@@ -169,6 +170,7 @@ class Router:
         self._shape: Shape = Shape(self.directory, self._node_connections, self._groups, self._status.whole)
         self._listener = self._sdks(formation)
         self._node_connections.keep({record.node: record.address for record in formation.nodes})
+        self._start_addresses = StartAddresses([*join, *(record.address for record in formation.nodes)])
         self._seeker = Seeker(formation, join, tls, self._node_connections, lambda: not self.directory.is_fresh)
         self.operations = Operations(
             self._listener,
@@ -378,6 +380,7 @@ class Router:
         await self._node_connections.close()
         self._groups.close()
         self._watchdog.close()
+        self._start_addresses.close()
         if self._alone_timer is not None:
             self._alone_timer.cancel()
         self.tracer.close()
@@ -411,6 +414,7 @@ class Router:
             "table_version": self._table_version,
             "loop_late_ms": percentiles_ms(self._instruments.loop_watch.recent) if self._instruments else None,
             **certificate_status(self._certificates.loaded()),
+            "start_addresses_outdated": self._start_addresses.are_outdated,
             "admission": self.limiter.status(),
             "leaders": {str(group): leader for group, leader in self._groups.leaders.items()},
         }
@@ -432,6 +436,7 @@ class Router:
         self.deadlocks.forget(deleted)
         self.operations.forget(deleted)
         self._node_connections.keep({node.node: node.address for node in record.nodes}, record.version)
+        self._start_addresses.follow(node.address for node in record.nodes)
         self._groups.add(group.group for group in record.groups)
         if record.table.version != self._table_version:
             self._follow_table(record.table)

@@ -22,6 +22,7 @@ from holdfast.protocol.join_tokens import JoinToken, parse_join_token
 from holdfast.protocol.redact import without_secrets
 from holdfast.protocol.tls import Certificates, TlsFiles, TlsUnusable
 from holdfast.protocol.typed import file_text
+from holdfast.servers._systemd import report_start
 from holdfast.servers.connections import Acceptor
 from holdfast.servers.expiry import warn_of_expiry
 from holdfast.servers.formation import FormationError
@@ -228,11 +229,17 @@ async def _serve(options: argparse.Namespace, telemetry: contextlib.AsyncExitSta
     settle_collector(has_large_state=True)
     node.heed_signals()
     expiry = asyncio.create_task(warn_of_expiry([tls], log))
+    start = asyncio.create_task(report_start(partial(_why_starting, node), node.is_cluster_down))
     print(json.dumps(listening_line(node) | ports), flush=True)
     try:
         await node.serve()
     finally:
         expiry.cancel()
+        start.cancel()
+
+
+async def _why_starting(node: Node) -> str:
+    return await node.why_unready() or node.why_incomplete()
 
 
 async def _joined_directory(

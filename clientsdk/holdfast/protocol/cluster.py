@@ -104,8 +104,8 @@ class Waiting(Struct, frozen=True):
     group: int
     """The group number."""
     reason: str
-    """The kind of obstacle: ``catching_up``, ``node_down``, ``no_leader``, ``pinned``, ``too_large`` or
-    ``old_claims``."""
+    """The kind of obstacle: ``catching_up``, ``node_down``, ``no_leader``, ``pinned``, ``too_large``,
+    ``old_claims`` or ``unreached``."""
     detail: str
     """A sentence for people, which names the group."""
 

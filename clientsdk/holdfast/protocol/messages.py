@@ -108,6 +108,8 @@ class Msg(enum.IntEnum):
     """Router to node, and that node to another: a segment of a tunnel. Both nodes must support level 6."""
     TO_ROUTER = 43
     """A segment of a tunnel in the opposite direction."""
+    ELIGIBILITY = 44
+    """Node to node: the routers that reach the sender, and the groups that it may lead."""
     FALLBACK = 48
     """Agent to SDK, before a tunnel's WELCOME, if the agent prefers other routers. The header's group counts them."""
 

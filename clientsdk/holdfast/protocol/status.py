@@ -88,6 +88,8 @@ class NodeStatus(msgspec.Struct):
     """Whether this node runs the controller."""
     waiting: list[str] = []
     """The changes that this node's controller cannot make yet, with their reasons."""
+    unreached: str = ""
+    """A phrase that says how few routers reach this node directly, or an empty string if enough do."""
 
 
 class AdmissionStatus(msgspec.Struct):
@@ -126,6 +128,8 @@ class RouterStatus(msgspec.Struct):
     """Whether the router has reported its figures. If not, only ``name``, ``address`` and ``up`` are set."""
     clients: int = 0
     """The number of open SDK connections."""
+    start_addresses_outdated: bool = False
+    """Whether neither the router's formation nor its ``--join`` option has the address of a present node."""
 
 
 class ClusterStatus(msgspec.Struct):

@@ -25,7 +25,7 @@ ROUTER: Final = 0
 class Finding(msgspec.Struct, frozen=True):
     kind: Literal[
         "down", "leaderless", "differs", "lost", "stuck", "lags", "link", "disk", "clock", "loop", "certificate",
-        "router", "partial", "slow", "closed", "zone",
+        "router", "partial", "slow", "closed", "zone", "unreached", "addresses",
     ]  # fmt: skip
     text: str
     nodes: tuple[int, ...] = ()
@@ -83,6 +83,9 @@ def find_warnings(cluster: ClusterStatus) -> Iterator[Finding]:
             yield Finding("disk", f"{name} has a slow disk: syncs take {node.sync_ms[1]:.0f} ms (p99)", where)
         if node.slow:
             yield Finding("slow", f"{name} is slow and should lead no group: {node.slow}", where)
+        if node.unreached:
+            text = f"{name} {node.unreached} and should lead no group: check its --advertise address and the firewall"
+            yield Finding("unreached", text, where)
         if node.clock_ahead_s and abs(node.clock_ahead_s) > CLOCK_WRONG_S:
             yield Finding("clock", f"{name} has a wrong clock: {node.clock_ahead_s:+.1f} s from most nodes", where)
         yield from _server_warnings(name, where, node)
@@ -105,6 +108,9 @@ def find_warnings(cluster: ClusterStatus) -> Iterator[Finding]:
 def _server_warnings(name: str, where: tuple[int, ...], server: NodeStatus | RouterStatus) -> Iterator[Finding]:
     if server.loop_late_ms and (late_ms := server.loop_late_ms[1]) > SLOW_LOOP_MS:
         yield Finding("loop", f"{name} has a slow event loop: it runs {late_ms:.0f} ms late (p99)", where)
+    if isinstance(server, RouterStatus) and server.start_addresses_outdated:
+        text = f"{name} may find no node after a restart: set its --join option to the addresses of present nodes"
+        yield Finding("addresses", text, where)
     for error in server.certificate_errors:
         yield Finding("certificate", f"{name} keeps its previous certificates: {error}", where)
     for file, end in server.certificates.items():

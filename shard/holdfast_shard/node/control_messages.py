@@ -11,7 +11,7 @@ from holdfast.protocol.frames import decoder
 from ..machine.move_records import MoveStatus
 from ..raft.voters import VoterList
 
-Reason = Literal["balance", "slow", "membership", "zone"]
+Reason = Literal["balance", "slow", "membership", "zone", "unreached"]
 
 
 class ReplicaReport(msgspec.Struct, frozen=True):
@@ -34,6 +34,8 @@ class ReplicaReport(msgspec.Struct, frozen=True):
     """The status without the last result, if the replica leads a lock group at a level at which slots can move."""
     may_always_vote: bool = False
     """Whether the replica may grant votes, even after a power loss. It need not be a voter."""
+    obstacle: str = ""
+    """The reason why the node may not lead the group (``eligibility.py``). Earlier releases report none."""
 
 
 class NodeReport(msgspec.Struct, frozen=True):
@@ -47,12 +49,16 @@ class NodeReport(msgspec.Struct, frozen=True):
     late_s: float | None = None
     """The same for the lateness of the event loop."""
     keeps_leaders: bool = False
-    """Whether the node takes no part in transfers for balance or because of a slow node."""
+    """Whether the node takes no part in transfers, except those that a change of voters needs."""
     layout_version: int = 0
     """The version of the layout that the node has synced to disk and acted on."""
     zone: str = ""
     identity: str = ""
     """The identity of the node's disk, which differs from the layout's after ``node replace``."""
+    unreached: str = ""
+    """The reason why too few routers reach the node, or an empty string."""
+    must_hand_over: bool = False
+    """Whether the node has lacked routers for so long that its groups should move."""
 
 
 class Transfer(msgspec.Struct, frozen=True):
@@ -85,7 +91,7 @@ class History(msgspec.Struct, frozen=True):
 
 
 class Steps(msgspec.Struct, frozen=True):
-    """The result of one round of the controller, which it sends to every node."""
+    """The result of one round of the controller, which it sends to every node with that node's transfers."""
 
     transfers: tuple[Transfer, ...] = ()
     slow: dict[int, str] = {}

@@ -190,7 +190,7 @@ class Controller:
             self._reports.pop(node, None)
         self._reports[self._node] = now, self._local.report()
         self._awaited = set(self._links) if is_regular else self._links.keys() - self._late
-        self._send(Msg.SURVEY, b"")
+        self._send(Msg.SURVEY, lambda _: b"")
         self._after(RESPONSE_S if self._awaited else 0.0, self._decide)
 
     def _on_report(self, node: int, connection: Connection, _group: int, request: int, body: bytes) -> None:
@@ -229,7 +229,7 @@ class Controller:
         if plan.records:
             arrangement = Arrangement(meta.layout.version, tuple(plan.records))
             self._propose(internal_request(Kind.ARRANGE, [Options(change=encode(arrangement))]))
-        self._send(Msg.STEPS, encode(steps))
+        self._send(Msg.STEPS, partial(_encode_for, steps))
         self._local.execute(steps)
 
     def _was_placed(self, layout: Layout, up: Collection[int]) -> bool:
@@ -260,10 +260,15 @@ class Controller:
         self._schedule(self._quick_s if awaiting else 2 * ROUND_S)
         self._quick_s = min(2 * self._quick_s, 2 * ROUND_S)
 
-    def _send(self, kind: Msg, body: bytes) -> None:
-        for connection in self._links.values():
+    def _send(self, kind: Msg, body_for: Callable[[int], bytes]) -> None:
+        for node, connection in self._links.items():
             if not connection.paused:
-                connection.send(kind, 0, self._round, body)
+                connection.send(kind, 0, self._round, body_for(node))
+
+
+def _encode_for(steps: Steps, node: int) -> bytes:
+    """Encode the steps with only this node's transfers. Release 0.5.0 cannot decode the reason ``unreached``."""
+    return encode(replace(steps, transfers=tuple(each for each in steps.transfers if each.source == node)))
 
 
 def _log_groups(before: Layout, after: Layout) -> None:

@@ -14,7 +14,7 @@ from holdfast.servers.telemetry.metrics import Instruments, Observe, single
 from .controller import Controller
 from .executor import StepExecutor
 
-REASONS: Final = ("catching_up", "node_down", "no_leader", "pinned", "too_large", "old_claims")
+REASONS: Final = ("catching_up", "node_down", "no_leader", "pinned", "too_large", "old_claims", "unreached")
 """The reasons that are reported even while no group waits for them, so that their series have no gaps."""
 
 

@@ -34,6 +34,7 @@ from .control_messages import (
     decode_move_request,
     decode_steps,
 )
+from .eligibility import Eligibility
 from .engine_loop import EngineLoop
 from .keeper import ReplicaKeeper
 from .requests import GroupRequest, internal_request
@@ -87,11 +88,13 @@ class StepExecutor:
         now: Callable[[], float],
         *,
         keeps_leaders: bool,
+        eligibility: Eligibility,
         zone: str = "",
     ) -> None:
         self._node = node
         self._engine = engine
         self._keeper = keeper
+        self._eligibility = eligibility
         self._zone = zone
         self._now = now
         self.keeps_leaders = keeps_leaders
@@ -145,10 +148,12 @@ class StepExecutor:
         return machine.move_status(machine.reading_ms(replica.elapsed_ms(self._now())))
 
     def report(self) -> NodeReport:
-        now, engine = self._now(), self._engine
+        now, engine, obstacles = self._now(), self._engine, self._eligibility.obstacles()
         return NodeReport(
             tuple(
-                _report_of(replica, self._move_status(group), may_always_vote=engine.may_always_vote(replica))
+                _report_of(
+                    replica, self._move_status(group), obstacles[group], may_always_vote=engine.may_always_vote(replica)
+                )
                 for group, replica in engine.host.replicas.items()
             ),
             {peer: now - at for peer, at in self.connected_at.items()},
@@ -158,6 +163,8 @@ class StepExecutor:
             self._keeper.version,
             zone=self._zone,
             identity=self._keeper.identity,
+            unreached=self._eligibility.why_unreached(),
+            must_hand_over=self._eligibility.must_hand_over,
         )
 
     def history(self) -> History:
@@ -221,7 +228,7 @@ class StepExecutor:
         return replica.proposes and replica.term == transfer.term and transfer.target in _streaming(replica)
 
 
-def _report_of(replica: Replica, moves: MoveStatus | None, *, may_always_vote: bool) -> ReplicaReport:
+def _report_of(replica: Replica, moves: MoveStatus | None, obstacle: str, *, may_always_vote: bool) -> ReplicaReport:
     return ReplicaReport(
         replica.group,
         replica.term,
@@ -235,6 +242,7 @@ def _report_of(replica: Replica, moves: MoveStatus | None, *, may_always_vote: b
         dict(replica.learners),
         moves and replace(moves, last=MoveResult()),
         may_always_vote,
+        obstacle,
     )
 
 

@@ -18,7 +18,7 @@ from ..machine.layout import Added, Committed, Joined, Record, Wanted, Zoned
 from ..machine.move_records import MoveStatus
 from .control_messages import Configure, NodeReport, ReplicaReport, Transfer
 from .placement import place, wanted_size
-from .planning import find_leaders, has_caught_up, replicas_by_group
+from .planning import find_leaders, replicas_by_group, why_not_successor
 
 
 class MembershipPlan:
@@ -107,10 +107,13 @@ class MembershipPlan:
             self.records.append(Added(group, {node: self._reports[node].identity for node in sorted(nodes)}))
 
     def _finish_joining(self, node: int, placement: Mapping[int, set[int]]) -> Waiting:
-        """Record that a node has joined, once it votes wherever it is wanted."""
+        """Record that a node has joined, once the routers reach it and it votes wherever it is wanted."""
         if node not in self._reports:
             cure = f"start it, or run 'holdfast node remove {node}'"
             return Waiting(META_GROUP, "node_down", f"node {node} is joining, but does not respond: {cure}")
+        if unreached := self._reports[node].unreached:
+            cure = "check its --advertise address and the firewall"
+            return Waiting(META_GROUP, "unreached", f"node {node} is joining, but {unreached}: {cure}")
         if all(node in group.voters for group in self._layout.groups if node in placement[group.group]):
             self.records.append(Joined(node))
         return Waiting(META_GROUP, "catching_up", f"node {node} is joining")
@@ -143,6 +146,13 @@ class MembershipPlan:
         if _has_surplus(group, size):
             return self._remove(group, leader)
         ready = [node for node in group.newcomers if self.can_promote(group, report, node)]
+        dead = self.dead_outgoing(group, leader)
+        if group.outgoing and not dead:
+            # A running voter is worth more than a newcomer that may not lead.
+            ready = [node for node in ready if not self._reports[node].unreached]
+        if ready and dead and len(group.voters) % 2 == 1:
+            # Adding first would raise the majority, which the group might then reach only with the newcomer.
+            return self._configure(group, leader, set(group.voters) - {dead[0]}, f"remove node {dead[0]}")
         if len(ready) >= _needed_together(group):
             return self._configure(group, leader, {*group.voters, ready[0]}, f"add node {ready[0]}")
         if group.withdrawing:
@@ -189,6 +199,8 @@ class MembershipPlan:
             return _waits(group, "node_down", f"should add node {node}, which does not respond")
         if not self.knows_its_replica(group, node):
             return _waits(group, "catching_up", f"should add node {node}, which has not stored the new layout yet")
+        if self._replicas[group.group][leader].learners.get(node) and (unreached := self._reports[node].unreached):
+            return _waits(group, "unreached", f"should add node {node}, which {unreached}")
         busy_with = self._receiving.get(node, group.group)
         if busy_with != group.group:
             return _waits(group, "catching_up", f"should add node {node}, which is copying group {busy_with} first")
@@ -205,6 +217,10 @@ class MembershipPlan:
 
     # Removing.
 
+    def dead_outgoing(self, group: GroupLayout, leader: int) -> list[int]:
+        """Return the outgoing voters that are not connected to the leader."""
+        return [node for node in group.outgoing if node != leader and node not in self._reports[leader].connected_s]
+
     def _remove(self, group: GroupLayout, leader: int) -> Waiting:
         """Remove one outgoing voter, beginning with those that do not follow the leader. The leader comes last."""
         report = self._replicas[group.group][leader]
@@ -212,10 +228,13 @@ class MembershipPlan:
         if node != leader:
             return self._configure(group, leader, set(group.voters) - {node}, f"remove node {node}")
         followers = [each for each in self._following(group, leader) if each not in group.outgoing]
-        targets = [each for each in followers if has_caught_up(self._replicas[group.group][each], report)]
+        targets = [each for each in followers if not why_not_successor(each, self._replicas[group.group][each], report)]
         if not targets:
-            others = set(group.voters) - {leader}
-            return self._lagging(group, f"needs another leader to remove node {leader}", others)
+            need = f"needs another leader to remove node {leader}"
+            for each in followers:
+                if unreached := self._reports[each].unreached:
+                    return _waits(group, "unreached", f"{need}, but node {each} {unreached}")
+            return self._lagging(group, need, set(group.voters) - {leader})
         preferred = nodes_in(self._layout, self._layout.leader_zone)
         target = min(targets, key=lambda each: (each in self._slow, each not in preferred, self._led[each], each))
         self._led[target] += 1
@@ -249,7 +268,7 @@ class MembershipPlan:
 
 
 def _has_surplus(group: GroupLayout, size: int) -> bool:
-    """Return whether an outgoing voter can be removed now. A replacement is added first."""
+    """Return whether an outgoing voter can be removed without waiting for a replacement."""
     is_stuck_at_even_size = len(group.voters) % 2 == 0 and not group.newcomers
     return bool(group.outgoing) and (len(group.voters) > size or is_stuck_at_even_size)
 

@@ -29,7 +29,7 @@ def choose_steps(
     preferred: Collection[int] = (),
     drained: Collection[int] = (),
 ) -> Steps:
-    """Return the transfers that take leaders off slow nodes, or else into the leader zone, or else spread them evenly.
+    """Return transfers that relieve unreached and slow nodes, or else fill the leader zone, or else spread leaders.
 
     ``late`` names the nodes whose reports are from an earlier round. They may have stopped, so they take over nothing.
     ``changing`` names the groups whose voters are changing. They do not move for balance, because a new leader would
@@ -40,6 +40,7 @@ def choose_steps(
     slow_s = {node: age_s for node, age_s in history.slow_s.items() if age_s < RECOVERED_S} | dict.fromkeys(slow, 0.0)
     moved_s = {group: age_s for group, age_s in history.moved_s.items() if age_s < MOVE_EVERY_S}
     plan = _Plan(reports, slow_s, moved_s, late, changing, preferred)
+    plan.leave_unreached()
     plan.relieve(slow, _outliers({node: report.sync_s for node, report in reports.items()}))
     if not plan.transfers:
         plan.attract()
@@ -124,6 +125,12 @@ class _Plan:
         self.transfers: list[Transfer] = []
         self.waiting: list[str] = []
 
+    def leave_unreached(self) -> None:
+        """Move all groups off the nodes that the routers do not reach."""
+        for source, report in self._reports.items():
+            for group in list(self._led[source]) if report.must_hand_over else ():
+                self._hand_over(group, source, "unreached")
+
     def relieve(self, slow: Collection[int], slow_disks: Collection[int]) -> None:
         """Move all groups off the slow nodes. The meta group has the lowest number, so it moves first."""
         for source in sorted(self._led.keys() & set(slow)):
@@ -133,15 +140,18 @@ class _Plan:
                         f"group {group} stays on the slow node {source}, because most of its nodes have been slow"
                         f" within the last {RECOVERED_S:.0f} s"
                     )
-                    continue
-                obstacles = {node: self.obstacle(group, source, node) for node in self._followers(group, source)}
-                targets = [node for node, obstacle in obstacles.items() if not obstacle]
-                if targets:
-                    inside = [node for node in targets if node in self._preferred]
-                    self._move(group, source, min(inside or targets, key=self._load), "slow")
                 else:
-                    why = ", and ".join(obstacles.values()) or "no other node can take it over"
-                    self.waiting.append(f"group {group} should leave the slow node {source}, but {why}")
+                    self._hand_over(group, source, "slow")
+
+    def _hand_over(self, group: int, source: int, reason: Reason) -> None:
+        obstacles = {node: self.obstacle(group, source, node) for node in self._followers(group, source)}
+        targets = [node for node, obstacle in obstacles.items() if not obstacle]
+        if targets:
+            inside = [node for node in targets if node in self._preferred]
+            self._move(group, source, min(inside or targets, key=self._load), reason)
+        else:
+            why = ", and ".join(obstacles.values()) or "no other node can take it over"
+            self.waiting.append(f"group {group} should leave the {reason} node {source}, but {why}")
 
     def is_overloaded(self, group: int) -> bool:
         """Return whether most nodes of the group have been slow, which suggests that the load itself makes them slow.
@@ -193,9 +203,7 @@ class _Plan:
             return f"node {target} does not respond"
         if connected_s < CONNECTED_S:
             return _just_connected(target)
-        if not has_caught_up(follower, leader) or target not in leader.streaming:
-            return f"node {target} is catching up"
-        return ""
+        return why_not_successor(target, follower, leader)
 
     def _step_from(self, source: int, busy: Collection[int]) -> tuple[int, int, int] | None:
         """Return the next (group, source, target) that helps to relieve ``source`` of one group.
@@ -259,6 +267,16 @@ class _Plan:
         self.transfers.append(Transfer(group, self._replicas[group][source].term, source, target, reason))
         self._led[source].remove(group)
         self._led[target].append(group)
+
+
+def why_not_successor(node: int, follower: ReplicaReport, leader: ReplicaReport) -> str:
+    """Return why a node may not take a group over, or an empty string if it may.
+
+    The leader's report must confirm the node's own result, because a follower may not know how far it is behind.
+    """
+    if follower.obstacle:
+        return f"node {node} {follower.obstacle}"
+    return "" if node in leader.streaming and has_caught_up(follower, leader) else f"node {node} is catching up"
 
 
 def has_caught_up(follower: ReplicaReport, leader: ReplicaReport) -> bool:

@@ -35,6 +35,7 @@ from ..raft.disk import DiskError
 from .admission import Admission
 from .backups import SnapshotServer
 from .controller import Controller
+from .eligibility import Eligibility
 from .engine_loop import MARK_AFTER_S, SNAPSHOT_PAUSE_S, SNAPSHOT_STEP_S, TIMER_MIN_S, TURN_S, TURNS_MAX, EngineLoop
 from .environment import Clocks, NodeEnvironment
 from .executor import StepExecutor
@@ -45,7 +46,7 @@ from .members import Members
 from .meta_duties import MetaDuties
 from .meta_group import announce
 from .old_copies import OldCopy, WriteNumbers
-from .peers import Peers
+from .peers import DOWN_S, Peers
 from .quotas import UsageReporter
 from .readiness import why_incomplete, why_unready
 from .requests import GroupRequest
@@ -188,7 +189,16 @@ class Node:
         self._reporter = UsageReporter(
             self.engine.machines, self.engine.host.replicas, send=self._send_report, now=self._now
         )
-        self.executor = StepExecutor(number, self.engine, self.keeper, self._now, keeps_leaders=keep_leaders, zone=zone)
+        self.eligibility = Eligibility(self.engine.host.replicas, lambda: self.listener.direct_routers, self._now)
+        self.executor = StepExecutor(
+            number,
+            self.engine,
+            self.keeper,
+            self._now,
+            keeps_leaders=keep_leaders,
+            eligibility=self.eligibility,
+            zone=zone,
+        )
         self.controller = Controller(number, self.executor, self._now, propose=self._propose_to_meta)
         self._snapshots = SnapshotServer(number, self.engine, self.clocks, self.controller)
         admission = Admission(self.formation, self.members, lambda: self.formation.requires)
@@ -202,7 +212,7 @@ class Node:
             propose=self._propose_to_meta,
             down=self._down,
         )
-        self.listener = Listener(
+        self.listener: Listener = Listener(
             self.members,
             admission,
             self._writes,
@@ -221,7 +231,7 @@ class Node:
             on_backup=self._snapshots.respond,
             on_join=self._joins.serve,
         )
-        self.peers.on_link = self.listener.forwarder.add_peer
+        self.peers.on_link = self._peer_linked
         self._start_meta_duties()
         self.keeper.follow(self.members.layout)
 
@@ -283,6 +293,7 @@ class Node:
             asyncio.create_task(self._announce(), name="announce"),
             asyncio.create_task(self._watch_certificates(), name="certificates"),
             asyncio.create_task(self.peers.seek(self._hints), name="seek"),
+            asyncio.create_task(self.eligibility.run(), name="eligibility"),
         ]
         await self._stopping.wait()
         for task in tasks:
@@ -324,7 +335,7 @@ class Node:
         self.executor.keeps_leaders = True
         self.engine.tick()
         deadline = self._loop.time() + self._config.election_max_s
-        while self._failure is None and self.engine.host.hand_over_all(self._now()):
+        while self._failure is None and self.engine.host.hand_over_all(self._now(), self.eligibility.peer_may_lead):
             if self._loop.time() >= deadline:
                 return
             self.engine.wake()
@@ -384,6 +395,10 @@ class Node:
 
     # Callbacks between the engine and the sockets.
 
+    def _peer_linked(self, peer: int, connection: Connection, level: int) -> None:
+        self.listener.forwarder.add_peer(peer, connection, level)
+        self.eligibility.add_peer(peer, connection, level)
+
     def _peer_connected(self, peer: int) -> None:
         self.executor.connected_at[peer] = self._now()
         self.engine.host.connected(peer, self._now())
@@ -391,6 +406,7 @@ class Node:
 
     def _peer_disconnected(self, peer: int) -> None:
         self.executor.connected_at.pop(peer, None)
+        self.eligibility.remove_peer(peer)
         self.engine.host.disconnected(peer, self._now())
         self.engine.wake()
 
@@ -508,11 +524,24 @@ class Node:
         return why_incomplete(self.record.node, self.members.layout)
 
     async def why_unready(self) -> str:
-        """Return why stopping another node would not be safe yet, or an empty string if this node has caught up."""
+        """Return why stopping another node would not be safe yet, or an empty string if this node is ready."""
         layout, number = self.members.layout, self.record.node
         if self.keeper.is_outdated(layout) or layout.node(number) is None:
             return "the node has not learned the current members yet"
-        return await why_unready(self.engine.host.replicas, [g.group for g in layout.groups if number in g.voters])
+        if len(layout.nodes) > 1 and not self.peers.connections and self.eligibility.uptime_s < DOWN_S:
+            return "the node is connecting to the other nodes"  # Only they know which routers are missing.
+        if behind := await why_unready(self.engine.host.replicas, self._voting_groups()):
+            return behind
+        unreached = self.eligibility.why_unreached()
+        return unreached and f"the node {unreached}"
+
+    def is_cluster_down(self) -> bool:
+        """Return whether this node's readiness depends on a group for which no connected node knows a leader."""
+        needed = [each.group for each in self.members.layout.groups] if self.why_incomplete() else self._voting_groups()
+        return not self.eligibility.groups_with_leader().issuperset(needed)
+
+    def _voting_groups(self) -> list[int]:
+        return [each.group for each in self.members.layout.groups if self.record.node in each.voters]
 
     def status(self, tenants: list[int]) -> dict[str, object]:
         """Return the response to a STATUS request for the usage of ``tenants``, or for the health if there are none."""

@@ -1,4 +1,4 @@
-"""Determines whether a node has caught up, so that a rolling restart may stop the next node."""
+"""The readiness probes of a node, which show that a rolling restart may stop the next node (``eligibility.py``)."""
 
 from __future__ import annotations
 
@@ -14,6 +14,7 @@ from holdfast.servers.health import CATCH_UP_S
 from holdfast.servers.logs import LogThrottle
 
 from ..raft.replica import Replica
+from .eligibility import has_applied, leader_commit
 
 LOOK_S: Final = 0.05
 PORT_LOOK_S: Final = 0.25
@@ -30,39 +31,23 @@ def why_incomplete(node: int, layout: Layout) -> str:
 
 
 async def why_unready(replicas: Mapping[int, Replica], groups: Iterable[int]) -> str:
-    """Return why the node is not ready, or an empty string if it is. ``groups`` are those in which it should vote.
+    """Return why the node has not caught up, or an empty string. ``groups`` are those in which it should vote.
 
-    A node is ready if its replica of each applies, within ``CATCH_UP_S``, what the leader had committed at the start.
+    Its replica of each must apply, within ``CATCH_UP_S``, what the leader had committed at the start.
     ``replicas`` may change meanwhile.
     """
-    goals = {group: _committed(replicas[group]) if group in replicas else None for group in groups}
+    goals = {group: leader_commit(replicas[group]) if group in replicas else None for group in groups}
     if leaderless := [group for group, goal in goals.items() if goal is None]:
         return f"no leader is known in groups {leaderless}"
     behind: list[int] = []
     for _ in range(round(CATCH_UP_S / LOOK_S)):
         behind = [
-            group for group, goal in goals.items() if group in replicas and not _has_applied(replicas[group], goal or 0)
+            group for group, goal in goals.items() if group in replicas and not has_applied(replicas[group], goal or 0)
         ]
         if not behind:
             return ""
         await asyncio.sleep(LOOK_S)
     return f"the node is catching up in groups {behind}"
-
-
-def _committed(replica: Replica) -> int | None:
-    """Return the leader's commit index, or None if the replica is not in contact with a leader."""
-    if replica.ready:
-        return replica.commit_index
-    leader = replica.leader
-    if leader is None or leader == replica.me or not replica.reachable(leader):
-        return None
-    return replica.follower.leader_commit if replica.follower.leader_term == replica.term else None
-
-
-def _has_applied(replica: Replica, index: int) -> bool:
-    # A new leader's commit index is too low until it has committed an entry of its own term.
-    applied = replica.applied_index
-    return replica.may_vote and applied >= index and replica.log.term_at(applied) == replica.term
 
 
 class _HangUp(asyncio.Protocol):

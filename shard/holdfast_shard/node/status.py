@@ -16,6 +16,7 @@ from ..formation import Formation
 from ..machine import LockMachine
 from ..raft import Replica
 from .controller import Controller
+from .eligibility import Eligibility
 from .engine_loop import EngineLoop
 from .environment import Clocks
 from .executor import StepExecutor
@@ -40,6 +41,7 @@ class NodeParts(Protocol):
     peers: Peers
     executor: StepExecutor
     controller: Controller
+    eligibility: Eligibility
 
 
 def is_compiled() -> bool:
@@ -75,6 +77,7 @@ def _health(node: NodeParts) -> dict[str, object]:
         "loop_late_ms": percentiles_ms(node.engine.recent_lateness),
         "clock_ahead_s": round(node.clocks.ahead_s(), 3),
         "slow": node.executor.slow,
+        "unreached": node.eligibility.why_unreached() if node.eligibility.must_hand_over else "",
         "controls": node.controller.is_active,
         "waiting": node.controller.waiting,
         "view": node.controller.view,

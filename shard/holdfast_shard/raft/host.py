@@ -350,9 +350,10 @@ class MultiRaftHost(ReplicaHost):
             raise self._stopped()
         self.replicas[group].transfer(target, now)
 
-    def hand_over_all(self, now: float) -> bool:
+    def hand_over_all(self, now: float, may_lead: Callable[[int, int], bool] | None = None) -> bool:
         """Transfer each group that this node leads to its most up-to-date connected voter.
 
+        Voters for which `may_lead(node, group)` is false are chosen only if there is no other.
         Return True while a transfer is still pending; the caller should then call again.
         """
         if self.halted:
@@ -363,7 +364,8 @@ class MultiRaftHost(ReplicaHost):
             if replica.leading and successors:
                 leading = True
                 if replica.elections.handover is None:
-                    replica.transfer(max(successors, key=replica.replication.match), now)
+                    eligible = [peer for peer in successors if may_lead is None or may_lead(peer, replica.group)]
+                    replica.transfer(max(eligible or successors, key=replica.replication.match), now)
         return leading
 
     def synced(self, write: int, now: float) -> None:

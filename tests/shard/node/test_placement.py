@@ -106,12 +106,12 @@ def test_cluster_is_not_settled_until_a_joining_node_responds():
     assert cluster.run() == {}
 
 
-def test_dead_node_is_replaced_by_adding_first():
+def test_dead_voter_is_removed_before_its_replacement_votes():
     cluster = three_nodes()
     cluster.down.add(1)
     join(cluster, at="host-1:7001")
     assert cluster.run() == {}
-    assert [group.history for group in cluster.groups] == [[(1, 2, 3, 4), (2, 3, 4)]] * 3
+    assert [group.history for group in cluster.groups] == [[(2, 3), (2, 3, 4)]] * 3
     assert cluster.layout.is_removed(1)
 
 
@@ -121,7 +121,7 @@ def test_two_dead_voters_of_five_are_replaced_one_after_the_other():
     for node in (1, 2):
         join(cluster, at=f"host-{node}:7001")
     assert cluster.run() == {}
-    assert [len(voters) for voters in cluster.groups[1].history] == [6, 5, 6, 5]
+    assert [len(voters) for voters in cluster.groups[1].history] == [4, 5, 4, 5]
 
 
 @pytest.mark.parametrize("members", [(1,), THREE])

@@ -1,0 +1,52 @@
+"""Reports the start of a node or router to systemd, for units with ``Type=notify`` (sd_notify(3))."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import os
+import socket
+from collections.abc import Awaitable, Callable
+from typing import Final
+
+CHECK_S: Final = 0.25
+CLUSTER_DOWN_CHECKS: Final = 20
+"""The number of consecutive checks after which a cluster counts as not up. They cover connecting and an election."""
+
+log = logging.getLogger("holdfast.systemd")
+
+
+async def report_start(why_unready: Callable[[], Awaitable[str]], is_cluster_down: Callable[[], bool]) -> None:
+    """Send READY=1 once the server is ready, and show the reason in the unit's status until then.
+
+    A server that finds its cluster down sends it too, because the operator may start the next host only afterwards.
+    """
+    address = os.environ.get("NOTIFY_SOCKET")
+    if not address:
+        return
+    sent, down_checks = "", 0
+    while why := await why_unready():
+        down_checks = down_checks + 1 if is_cluster_down() else 0
+        message = f"STATUS=Not ready: {why}"
+        if down_checks >= CLUSTER_DOWN_CHECKS:
+            message = f"READY=1\nSTATUS=Waiting for the cluster: {why}"
+        if message != sent:
+            sent = message
+            await _notify(address, message)
+        await asyncio.sleep(CHECK_S)
+    await _notify(address, "READY=1\nSTATUS=Running")
+
+
+async def _notify(address: str, message: str) -> None:
+    # The queue of systemd's socket may be full while the machine boots, and no message may be lost.
+    while True:
+        try:
+            with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as manager:
+                manager.setblocking(False)
+                manager.sendto(message.encode(), "\0" + address[1:] if address.startswith("@") else address)
+        except BlockingIOError:
+            await asyncio.sleep(CHECK_S)
+            continue
+        except OSError as error:
+            log.warning("cannot notify systemd", extra={"address": address, "why": str(error)})
+        return
