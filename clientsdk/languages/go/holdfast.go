@@ -29,6 +29,7 @@ const (
 	releasing  = 2 * time.Second
 	pauseMax   = 5 * time.Second
 	attemptMin = 500 * time.Millisecond // the least time that an attempt to resume gets
+	attemptFar = 2 * time.Second        // the same if the TTL allows it: a distant router needs six round trips
 	waitMax    = 100 * 365 * 24 * time.Hour
 )
 
@@ -302,7 +303,8 @@ func (l *Lock) keep(events *stream) {
 				events.close()
 				body := map[string]any{"lock_id": l.id, "secret": l.secret, "ttl_ms": l.ttl.Milliseconds()}
 				events = l.service.open(l.connected, "/v1/hold/resume", body, "")
-				due = time.Now().Add(longer(shorter(remaining(l.until)/2, unheard), attemptMin))
+				least := longer(shorter(l.ttl/5, attemptFar), attemptMin)
+				due = time.Now().Add(longer(shorter(remaining(l.until)/2, unheard), least))
 			}
 			wait = shorter(wait, time.Until(due))
 		}

@@ -35,6 +35,8 @@ public final class Holdfast {
     private static final long ROUND = 240_000;
     /** The least time that an attempt to resume gets. */
     private static final long ATTEMPT_MIN = 500;
+    /** The same if the TTL allows it: a distant router needs six round trips. */
+    private static final long ATTEMPT_FAR = 2_000;
     private static final Duration WAIT_MAX = Duration.ofDays(36_500);
     private static final AtomicLong CLOCK_OFFSET = new AtomicLong(Long.MIN_VALUE);
 
@@ -280,7 +282,8 @@ public final class Holdfast {
                 if (!secret.isEmpty() && now() >= due) {
                     stream.close();
                     stream = new Stream("/v1/hold/resume", "{" + grant() + ", \"ttl_ms\": " + ttl + "}", null);
-                    due = now() + Math.max(Math.min((until - now()) / 2, UNHEARD), ATTEMPT_MIN);
+                    long least = Math.max(Math.min(ttl / 5, ATTEMPT_FAR), ATTEMPT_MIN);
+                    due = now() + Math.max(Math.min((until - now()) / 2, UNHEARD), least);
                 }
                 long wait = (secret.isEmpty() ? until : Math.min(due, until)) - now();
                 Event event = stream.next(Math.min(wait, 1_000)); // Timers stand still while the machine sleeps.

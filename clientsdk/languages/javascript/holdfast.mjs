@@ -4,6 +4,7 @@ const UNHEARD_MS = 5000 // how much longer than its wait a request may take
 const GHOST_MS = 1000 // the shortest wait of a retry: an earlier attempt may still hold the lock
 const ROUND_MS = 240_000 // the longest wait of one request
 const ATTEMPT_MIN_MS = 500 // the least time that an attempt to resume gets
+const ATTEMPT_FAR_MS = 2000 // the same if the TTL allows it: a distant router needs six round trips
 const TURN_MS = 3 // long enough for a turn of the event loop
 const DRIFT = 0.01 // the share by which the router shortens the times that it sends
 const RELEASE_MS = 2000
@@ -432,7 +433,8 @@ class Lock {
       } else if (this.#secret && now() >= due) {
         this.#stream.close()
         this.#stream = resumed(this.#send, this.id, this.#secret, this.#ttlMs)
-        due = now() + Math.max(Math.min((this.#until - now()) / 2, UNHEARD_MS), ATTEMPT_MIN_MS)
+        const least = Math.max(Math.min(this.#ttlMs / 5, ATTEMPT_FAR_MS), ATTEMPT_MIN_MS)
+        due = now() + Math.max(Math.min((this.#until - now()) / 2, UNHEARD_MS), least)
       }
     }
   }

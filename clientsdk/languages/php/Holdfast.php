@@ -307,7 +307,9 @@ final class Hold implements Keeper
         if ($this->loss === null && isset($this->grant['secret'])) {
             $left = $isUnknown ? self::ATTEMPT_MAX_MS : $this->until - now();
             if ($left > 0 && ($isUnknown || now() >= $this->due)) {
-                $this->resume($isUnknown ? $left : min($left, max($left / 2, self::ATTEMPT_MIN_MS), self::ATTEMPT_MAX_MS));
+                // A distant router needs six round trips, so attempts must not shrink with the time left.
+                $limit = min(max($left / 2, $this->ttlMs / 5, self::ATTEMPT_MIN_MS), self::ATTEMPT_MAX_MS);
+                $this->resume($isUnknown ? $left : min($left, $limit));
             }
         } elseif ($this->loss === null && $isUnknown) {
             $this->renew();

@@ -13,6 +13,7 @@ class Holdfast
   GHOST = 1 # the shortest wait of a retry: an earlier attempt may still hold the lock
   ROUND = 240 # the longest wait of one request
   ATTEMPT_MIN = 0.5 # the least time that an attempt to resume gets
+  ATTEMPT_FAR = 2 # the same if the TTL allows it: a distant router needs six round trips
   RELEASING = 2
   PAUSE_MAX = 5
   BROKEN = [SystemCallError, IOError, SocketError, Timeout::Error, OpenSSL::SSL::SSLError, Net::ProtocolError,
@@ -318,7 +319,7 @@ class Holdfast
       @stream.close
       body = { lock_id: @id, secret: @secret, ttl_ms: (@ttl * 1000).to_i }
       Thread.handle_interrupt(Object => :never) { @stream = Stream.new(@client, '/v1/hold/resume', body) }
-      Holdfast.now + ((@until - Holdfast.now) / 2).clamp(ATTEMPT_MIN, UNHEARD)
+      Holdfast.now + ((@until - Holdfast.now) / 2).clamp((@ttl / 5.0).clamp(ATTEMPT_MIN, ATTEMPT_FAR), UNHEARD)
     end
 
     # If no attempt succeeds, the lock expires.

@@ -197,8 +197,9 @@ _holdfast_keep() {
   while :; do
     if [ "$_hf_secret" ] && [ "$_hf_now" -ge "$_hf_due" ]; then
       _holdfast_open hold/resume "data = {\"lock_id\":\"$_hf_id\",\"secret\":\"$_hf_secret\",\"ttl_ms\":$_hf_ttl}"
-      _hf_left=$((_hf_until - _hf_now))
-      _hf_due=$((_hf_now + (_hf_left < 1000 ? 500 : _hf_left > 10000 ? 5000 : _hf_left / 2)))
+      _hf_left=$(((_hf_until - _hf_notice - _hf_now) / 2))
+      _hf_least=$((_hf_ttl < 2500 ? 500 : _hf_ttl > 10000 ? 2000 : _hf_ttl / 5)) # A distant router needs six round trips.
+      _hf_due=$((_hf_now + (_hf_left < _hf_least ? _hf_least : _hf_left > 5000 ? 5000 : _hf_left)))
     fi
     _hf_limit=$((_hf_until - _hf_notice))
     if [ "$_hf_secret" ] && [ "$_hf_due" -lt "$_hf_limit" ]; then _hf_limit=$_hf_due; fi

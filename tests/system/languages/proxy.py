@@ -21,6 +21,7 @@ class Proxy:
         self._silent = set()
         self.is_down = False
         """Whether the proxy drops all traffic, including that of new connections."""
+        self.dropped_resumes = 0
         self.resumed = 0
         """How many requests to resume a hold have been answered."""
 
@@ -59,6 +60,7 @@ class Proxy:
                     if not data or (ready is router and self._lose_first and client is self._clients[0]):
                         return
                     if self.is_down:
+                        self.dropped_resumes += b"/v1/hold/resume" in data
                         continue
                     if ready is client:
                         is_resuming |= b"/v1/hold/resume" in data

@@ -159,6 +159,18 @@ def test_client_replaces_silent_connection_and_reports_loss_when_partitioned(com
         assert program.said() == "lost"
 
 
+@pytest.mark.long
+def test_attempts_to_resume_do_not_become_too_short_for_a_distant_router(command, cluster, name):
+    with (
+        Proxy(cluster.http_url) as proxy,
+        Program([*command, "10", name, f"{name} last"], cluster, proxy.url) as program,
+    ):
+        program.token()
+        proxy.is_down = True
+        assert program.said() == "lost"
+        assert proxy.dropped_resumes <= 3
+
+
 @pytest.fixture(scope="module")
 def released_cluster(tmp_path_factory):
     """A cluster of release 0.4.0, whose router knows no resumable holds."""
