@@ -8,12 +8,15 @@ out. A command therefore never runs after its lock may have passed to another cl
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import signal
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from typing import Any
 
 from holdfast._util.clock import boottime_ms
 from holdfast.cluster import Guardian
+from holdfast.core.lease import RENEWALS_PER_TTL
+from holdfast.errors import HoldfastError
 
 from .foreground import Foreground
 
@@ -27,11 +30,25 @@ GUARDIAN_AT = 0.25
 
 ``KILL_AT`` is the fraction that remains when this process kills it.
 """
+RECOVERY_S = 6.7
+"""The time that a renewal needs to outlast a fault: two thirds of the shortest TTL that guarantee 8 covers."""
+EARLY_RENEWAL_S_MIN = 1.0
 
 
 def margin_s(ttl_s: float) -> float:
     """Return the remaining lease time, in seconds, at which the command receives TERM."""
     return min(max(MARGIN_S, MARGIN_OF_TTL * ttl_s), MARGIN_OF_TTL_MAX * ttl_s)
+
+
+async def renew_early(ttl_s: float, remaining: Callable[[], float], renew: Callable[[], Awaitable[None]]) -> None:
+    """Keep renewing a lease ``RECOVERY_S`` before its margin begins, if the SDK's own renewals would be later."""
+    reserve_s = margin_s(ttl_s) + RECOVERY_S
+    if not EARLY_RENEWAL_S_MIN <= ttl_s - reserve_s < ttl_s / RENEWALS_PER_TTL:
+        return
+    while remaining() > 0:
+        await asyncio.sleep(max(remaining() - reserve_s, EARLY_RENEWAL_S_MIN / 2))
+        with contextlib.suppress(HoldfastError):  # The SDK retries, and reports a loss.
+            await renew()
 
 
 class LeaseWatch:

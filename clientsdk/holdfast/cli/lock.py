@@ -23,7 +23,7 @@ from . import credentials
 from .durations import seconds
 from .exits import Exit, Signalled, Stop
 from .foreground import FORWARDED, KILL_AFTER_S, Foreground, handle
-from .lease_watch import LeaseWatch
+from .lease_watch import LeaseWatch, renew_early
 from .output import note, printable
 
 T = TypeVar("T")
@@ -165,6 +165,7 @@ async def _run(held: holdfast.Lock, command: list[str], ttl_s: float, kill_after
         environment["HOLDFAST_LOCK_WINDOW"] = f"{held.window:.3f}".removesuffix(".000")
     guardian = Guardian()
     lost = asyncio.ensure_future(held.lost)
+    renewing = asyncio.create_task(renew_early(ttl_s, held.remaining, held.renew))
     try:
         watch = LeaseWatch(ttl_s, held.remaining, lost, guardian)
         foreground = Foreground(
@@ -176,6 +177,7 @@ async def _run(held: holdfast.Lock, command: list[str], ttl_s: float, kill_after
             raise Stop(Exit.LOST, f"the lock {held.name!r} was lost while the command ran: {why}")
         return code
     finally:
+        renewing.cancel()
         lost.cancel()
         guardian.close()
 
