@@ -14,4 +14,4 @@ def _url_of(address: Address) -> str:
     routers = ",".join(f"[{host}]:{port}" if ":" in host else f"{host}:{port}" for host, port in address.hosts)
     scheme = "holdfasts" if address.tls else "holdfast"
     urls = (address.agent and f"holdfast+unix://{address.agent}", routers and f"{scheme}://{routers}")
-    return ",".join(url for url in urls if url)
+    return ",".join(url for url in urls if url) + ("?order=fixed" if address.is_ordered else "")

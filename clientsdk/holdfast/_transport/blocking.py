@@ -28,7 +28,7 @@ from holdfast._transport.base import Connector, log
 from holdfast._transport.blocking_call import BlockingCall, Waiter, ring
 from holdfast._transport.blocking_connection import BlockingConnection
 from holdfast._transport.dialer import DIAL_ERRORS
-from holdfast._transport.dialing import Attempt
+from holdfast._transport.dialing import DIAL_S_MAX, Attempt
 from holdfast._transport.dns import addresses_within
 from holdfast._transport.release_timer import ReleaseTimer, rescue_releases
 from holdfast._transport.standby import Alarm, Standby, open_standby
@@ -446,7 +446,7 @@ class BlockingLink(Connector):
     def _open(self, attempt: Attempt) -> BlockingConnection:
         self._check_confinement()
         host, port = attempt.host
-        address, found = "", addresses_within(host, port, attempt.limit_s)
+        address, found = "", addresses_within(host, port, DIAL_S_MAX)
 
         def choose() -> None:
             nonlocal address
@@ -454,7 +454,7 @@ class BlockingLink(Connector):
             self._wake_dialer()  # The host may have more addresses than were known.
 
         self._turn(choose)
-        return BlockingConnection(address, port, host, self._context(), attempt.limit_s)
+        return BlockingConnection(address, port, host, self._context(), DIAL_S_MAX)  # The dialer ends it sooner.
 
     def _greet(self, attempt: Attempt, connection: BlockingConnection) -> None:
         """Read from an attempt's connection until the client adopts it or the attempt ends."""

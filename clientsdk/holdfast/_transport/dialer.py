@@ -217,7 +217,7 @@ class Dialer:
             # A request that is still on its way through the last router makes its group send events there.
             core.after(RESULT_MS, core.query_tickets)
         self._plan.connected(attempt)
-        core.on_work = None
+        core.on_work, core.trouble = None, f"the router at {peer} has returned no result"
         self._connected(attempt.welcome, peer)
         if attempt.probe is not None:
             self._stalls.moved(attempt.probe.served, core.clock())

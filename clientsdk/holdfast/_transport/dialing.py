@@ -44,8 +44,8 @@ class Attempt:
     host: Host
     turn: int
     """See :attr:`holdfast.protocol.messages.Hello.turn`."""
+    begun_s: float
     limit_s: float
-    deadline_s: float
     is_return: bool
     """Whether this is an attempt to return to a preferred router."""
     cancel: Callable[[], object] = lambda: None
@@ -56,6 +56,10 @@ class Attempt:
     probe: Probe | None = None
     backlog: list[tuple[int, int, int, bytes]] = field(default_factory=list)
     """The messages that the core receives if the client moves to this connection."""
+
+    @property
+    def deadline_s(self) -> float:
+        return self.begun_s + self.limit_s
 
 
 class DialPlan:
@@ -91,8 +95,7 @@ class DialPlan:
             stagger_s *= 2  # A second attempt at one address helps only if that is a balancer.
         elif not pending[-1].host[1]:
             stagger_s = STAGGER_S_MAX  # The agent is trying the routers itself.
-        begun_s = pending[-1].deadline_s - pending[-1].limit_s
-        return max(begun_s + min(stagger_s, STAGGER_S_MAX), self._paused_until_s)
+        return max(pending[-1].begun_s + min(stagger_s, STAGGER_S_MAX), self._paused_until_s)
 
     def search_due_s(self, stalled_s: float, *, is_urgent: bool) -> float:
         """Return when to probe the next router for a group that stalled at ``stalled_s``."""
@@ -123,14 +126,14 @@ class DialPlan:
         turn = self._count + (self._current is not None)
         self._count += 1
         self._begun_s = now_s
-        return self._add(Attempt(host, turn, self._limit_s, now_s + self._limit_s, is_return=False))
+        return self._add(Attempt(host, turn, now_s, self._limit_s, is_return=False))
 
     def begin_return(self, now_s: float) -> Attempt:
         """Add an attempt at the next of the :meth:`preferred` routers."""
         preferred = self.preferred()
         host, turn = preferred[self._returns % len(preferred)]
         self._returns += 1
-        return self._add(Attempt(host, turn, DIAL_S, now_s + DIAL_S, is_return=True))
+        return self._add(Attempt(host, turn, now_s, DIAL_S, is_return=True))
 
     def _add(self, attempt: Attempt) -> Attempt:
         if len(self.attempts) >= ATTEMPTS_MAX:
@@ -158,6 +161,9 @@ class DialPlan:
         self.cancel(attempt)
         if now_s >= attempt.deadline_s and not attempt.is_return:
             self._limit_s = max(self._limit_s, min(2 * attempt.limit_s, DIAL_S_MAX))
+            for other in self.attempts:
+                if other.welcome is None and other.deadline_s > now_s:
+                    other.limit_s = self._limit_s
         elif self._has_tried_all():
             pause_s += min(RETRY_S * 2 ** min(self._count, 10), RETRY_S_MAX) * self._rng.random()
         self._paused_until_s = max(self._paused_until_s, now_s + pause_s)
@@ -167,6 +173,8 @@ class DialPlan:
     def connected(self, attempt: Attempt) -> None:
         self.attempts.remove(attempt)
         self._current, self._returns = attempt, 0
+        for other in [other for other in self.attempts if other.is_return]:
+            self.cancel(other)
 
     def settle(self) -> None:
         """End the search, because the connected router serves the client."""
