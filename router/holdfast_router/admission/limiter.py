@@ -43,6 +43,7 @@ class Lenders(Protocol):
     def charge(self, tenant: int, own: TokenBucket, operations: int, now: float) -> None: ...
     def tokens(self, tenant: int, own: TokenBucket, now: float) -> float: ...
     def in_flight_max(self, tenant: int, quotas: Quotas) -> int: ...
+    def report_early(self, now: float) -> None: ...
 
 
 class SharedLimiter(Protocol):
@@ -310,6 +311,12 @@ class LocalLimiter:
             now = self._clock()
             for tenant, quotas in self._quotas.items():
                 self._buckets[tenant].resize(*self._share(quotas), now)
+
+    def follow_redis(self, has_redis: bool) -> None:
+        """Set whether Redis responds, and notify the partners: the tenant gets its rate twice while they disagree."""
+        if has_redis != self.has_redis and self.lenders is not None:
+            self.lenders.report_early(self._clock())
+        self.has_redis = has_redis
 
     def bucket(self, tenant: int, quotas: Quotas, now: float) -> TokenBucket:
         """Return the tenant's bucket, after creating or resizing it to match ``quotas``."""

@@ -211,7 +211,7 @@ class RedisBuckets:
             self._tokens.reopen([(tenant, quotas, self._estimate(tenant, quotas)) for tenant, quotas in used])
 
     def _share(self) -> None:
-        self._local.has_redis = True
+        self._local.follow_redis(True)
         self._resume()
         log.info("rates are shared with all routers through Redis", extra={"redis": self._script.address})
 
@@ -231,6 +231,6 @@ class RedisBuckets:
         self._decide_locally()
 
     def _decide_locally(self) -> None:
-        self._local.has_redis = False
+        self._local.follow_redis(False)
         for tenant, quotas, operations, decided in self._tokens.close():
             decided(self._local.ask(tenant, quotas, operations))

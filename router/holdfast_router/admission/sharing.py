@@ -128,7 +128,7 @@ class Sharing:
             self._partners.setdefault(router, now + REPORT_S)
         receivers = sum(each.is_peer for each in running)
         if receivers > self._claims.receivers:
-            self._report_early(now)
+            self.report_early(now)
         self._claims.receivers = receivers
         # Nodes of 0.4.0 list no routers, and the leader does not count a router that reaches only other nodes.
         routers = max(self._counted, len(running) + 1)
@@ -173,9 +173,9 @@ class Sharing:
     def _count(self, tenant: int, own: TokenBucket, operations: float, now: float) -> None:
         unreported = self._unreported[tenant] = self._unreported.get(tenant, 0) + operations
         if unreported * (self._local.partners + 1) >= own.rate * UNREPORTED_S:
-            self._report_early(now)
+            self.report_early(now)
 
-    def _report_early(self, now: float) -> None:
+    def report_early(self, now: float) -> None:
         if self._early is None:
             self._early = self._later(max(self._sent_at + self._gap_s - now, 0.0), self._report)
 

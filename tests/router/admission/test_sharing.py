@@ -322,9 +322,10 @@ def test_redis_is_bypassed_only_while_a_partner_lacks_it():
     world, bypassed = World(2, 10, 10), []
     one, two = (each.local for each in world.routers)
     one.bypass_redis = bypassed.append
-    for two.has_redis in (True, False, True, False):
-        world.run(1)
-        assert bypassed[-1] is not two.has_redis
+    for has_redis in (True, False, True, False):
+        two.follow_redis(has_redis)
+        world.run(0.02)
+        assert bypassed[-1] is not has_redis
     world.kill(1)
     world.run(SILENCE_S + 1)
     assert not bypassed[-1]
