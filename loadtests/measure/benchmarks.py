@@ -57,6 +57,7 @@ BENCHMARKS = {
     ),
     "resp": Benchmark(1, "loadtests.compare.resp_cost --repetitions 3"),
     "failover": Benchmark(1.5, "tests.chaos.failover --rounds 4 --fault kill term all stop both"),
+    "distance": Benchmark(4, "loadtests.distance"),
     "nodes": Benchmark(2.5, "loadtests.scale nodes --seconds 8"),
     "elastic": Benchmark(3, f"loadtests.elastic replace grow remove replicas groups {RELEASED_SDKS}", unpack_releases),
     "balance": Benchmark(1, f"loadtests.balance {RELEASED_SDKS}", unpack_releases),

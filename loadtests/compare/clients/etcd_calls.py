@@ -34,6 +34,11 @@ class Session:
         self.lease = granted.ID
         self._keeping = asyncio.create_task(self._keep_alive())
 
+    async def close(self) -> None:
+        if self._keeping is not None:
+            self._keeping.cancel()
+        await self._channel.close()
+
     async def _keep_alive(self) -> None:
         keep = self._channel.stream_stream(
             "/etcdserverpb.Lease/LeaseKeepAlive",

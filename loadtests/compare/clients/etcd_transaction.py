@@ -45,6 +45,9 @@ class Transactions:
     def release(self, held: tuple[bytes, int]) -> Awaitable[Any]:
         return self._transact(deleting(*held), timeout=self._timeout_s)
 
+    async def close(self) -> None:
+        await self._session.close()
+
 
 async def connect(target: Mapping[str, Any], workers: int) -> Transactions:
     return Transactions(await session(target))

@@ -33,20 +33,23 @@ class Etcd(Peer):
 
     def start(self) -> None:
         ports = free_ports(2 * MEMBERS, reserve=True)
-        self._clients, links = ports[:MEMBERS], ports[MEMBERS:]
-        members = ",".join(f"m{number}=http://127.0.0.1:{port}" for number, port in enumerate(links))
-        self.servers = [self._member(number, self._clients[number], links[number], members) for number in range(3)]
+        self._clients, links = ports[:MEMBERS], [f"127.0.0.1:{port}" for port in ports[MEMBERS:]]
+        places = [self._place(number, link) for number, link in enumerate(links)]
+        members = ",".join(f"m{number}=http://{advertised}" for number, (_, advertised) in enumerate(places))
+        self.servers = [self._member(number, links[number], *places[number], members) for number in range(MEMBERS)]
         for server in self.servers:
             server.start()
         self.await_serving()
 
-    def _member(self, number: int, client: int, link: int, members: str) -> Server:
-        data = self.directory / f"m{number}"
-        command = [shutil.which("etcd") or "etcd", "--name", f"m{number}", "--data-dir", str(data)]
-        for option, port in (("client", client), ("peer", link)):
-            url = f"http://127.0.0.1:{port}"
-            advertise = "--advertise-client-urls" if option == "client" else "--initial-advertise-peer-urls"
-            command += [f"--listen-{option}-urls", url, advertise, url]
+    def _place(self, number: int, address: str) -> tuple[list[str], str]:
+        """Return the command prefix of a member that listens at ``address``, and the address that its peers dial."""
+        return [], address
+
+    def _member(self, number: int, link: str, prefix: list[str], advertised: str, members: str) -> Server:
+        data, client_url = self.directory / f"m{number}", f"http://127.0.0.1:{self._clients[number]}"
+        command = [*prefix, shutil.which("etcd") or "etcd", "--name", f"m{number}", "--data-dir", str(data)]
+        command += ["--listen-client-urls", client_url, "--advertise-client-urls", client_url]
+        command += ["--listen-peer-urls", f"http://{link}", "--initial-advertise-peer-urls", f"http://{advertised}"]
         command += ["--initial-cluster", members, "--initial-cluster-state", "new"]
         command += ["--logger", "zap", "--log-level", "error"]
         return Server(command, self.directory / f"m{number}.log", self.guardian)
@@ -73,7 +76,7 @@ class Etcd(Peer):
         for number, port in enumerate(self._clients):
             if self.servers[number].running():
                 status = _status(port)
-                if status["leader"] == status["header"]["member_id"]:
+                if status.get("leader") == status["header"]["member_id"]:
                     return number
         raise PeerFailed("etcd has no leader")
 

@@ -1,0 +1,1 @@
+"""The benchmark of Holdfast and etcd with replicas in three distant zones."""
