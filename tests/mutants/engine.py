@@ -6,7 +6,8 @@ from typing import Any
 from weakref import WeakKeyDictionary
 
 from holdfast_shard.raft import Applied, MultiRaftHost, Role, elections
-from holdfast_shard.raft.compaction import Compaction
+from holdfast_shard.raft.bulk_window import BulkWindow
+from holdfast_shard.raft.compaction import Compaction, SnapshotTransfer
 from holdfast_shard.raft.elections import Elections
 from holdfast_shard.raft.engine import Engine
 from holdfast_shard.raft.log import Durability, Log
@@ -16,6 +17,7 @@ from holdfast_shard.raft.replication import Follower, Replication, Sending
 
 from .mutant import Mutant, Promise, Selection, Simulation, patch, patches
 
+_DISTANCE = Selection(("tests/shard/raft/test_distance.py",))
 _ELECTIONS = Selection(("tests/shard/raft/test_elections.py",))
 _RECOVERY = Selection(("tests/shard/raft/test_recovery.py",))
 _REPLICATION = Selection(("tests/shard/raft/test_replication.py",))
@@ -249,6 +251,20 @@ MUTANTS = (
         "an empty disk in a lost one's place votes", Promise.KEPT,
         patch(Replica, "may_vote", property(lambda self: True)),
         (Selection(("tests/shard/raft/test_replacement.py",)),),
+    ),
+    Mutant("no contender yields", Promise.ANSWERED, patch(Elections, "_yields_to", lambda *_: False), (_DISTANCE,)),
+    Mutant("every contender yields", Promise.ANSWERED, patch(Elections, "_yields_to", lambda *_: True), (_DISTANCE,)),
+    Mutant(
+        "a voter helps to interrupt its election", Promise.STEADY,
+        patch(Elections, "_awaits_result", lambda *_: False), (_DISTANCE,),
+    ),
+    Mutant("bulk data is not paced", Promise.STEADY, patch(BulkWindow, "allowance", lambda *_: 1 << 20), (_DISTANCE,)),
+    Mutant(
+        "bulk data counts as silence", Promise.STEADY, patch(MultiRaftHost, "receiving", lambda *_: None), (_DISTANCE,),
+    ),
+    Mutant(
+        "bulk data is repeated at each heartbeat", Promise.ANSWERED,
+        patch(SnapshotTransfer, "nudge", lambda self, peer, match: self.offer(peer)), (_DISTANCE,),
     ),
     Mutant(
         "a lagging replica hurries to lead", Promise.ANSWERED, patch(elections, "LAGGING_WAIT_S", 0.0), (_ELECTIONS,),

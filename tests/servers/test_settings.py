@@ -167,3 +167,15 @@ def test_docs_list_every_setting() -> None:
     assert written == rows, "\n".join(["", *rows])
     names = [(server, setting.name) for setting in SETTINGS for server in setting.servers]
     assert len(names) == len(set(names))
+
+
+@pytest.mark.parametrize(("text", "seconds"), [("301ms", 0.301), ("10", 10.0)])
+def test_election_timeout_within_its_limits_is_accepted(text: str, seconds: float) -> None:
+    found = configure("node", {"data": "x"}, {"HOLDFAST_NODE_ELECTION_TIMEOUT": text})
+    assert found.values["election_timeout"] == pytest.approx(seconds)
+
+
+@pytest.mark.parametrize("text", ["0.3", "10.1", "1000"])
+def test_election_timeout_beyond_its_limits_is_rejected(text: str) -> None:
+    with pytest.raises(SettingError, match=f"must be greater than 0.3 s and at most 10 s, got {text}"):
+        configure("node", {"data": "x"}, {"HOLDFAST_NODE_ELECTION_TIMEOUT": text})

@@ -16,7 +16,7 @@ from typing import Final
 from holdfast.protocol.errors import BadMessage, HoldfastError, VersionMismatch, WrongCluster
 from holdfast.protocol.frames import UNREADABLE
 from holdfast.protocol.levels import KNOWN
-from holdfast.protocol.limits import LINK_DIAL_S, PROTOCOL_VERSION
+from holdfast.protocol.limits import LINK_DIAL_S, LINK_DIAL_S_MAX, PROTOCOL_VERSION
 from holdfast.protocol.messages import Hello, Msg, Role, Welcome, decode_refusal
 from holdfast.protocol.stream import Connection
 from holdfast.protocol.tls import Certificates
@@ -137,17 +137,20 @@ class Peers:
 
     async def seek(self, hints: Sequence[str]) -> None:
         """Ask the servers at these addresses where the other nodes are, whenever no peer is connected."""
+        limit_s = LINK_DIAL_S
         while hints:
             await asyncio.sleep(SEEK_S)
             if self._live:
+                limit_s = LINK_DIAL_S
                 continue
-            for address in (await resolve_all(hints))[0]:
+            for address in (await resolve_all(hints, limit_s))[0]:
                 with suppress(*FAILURES):
-                    async with asyncio.timeout(LINK_DIAL_S):
+                    async with asyncio.timeout(limit_s):
                         with closing(await visit(self._formation, address, self._tls)) as node:
                             welcome = node.welcome
                     if welcome.members and self._members.is_member(welcome.node, welcome.identity):
                         self._members.learn(decode_addresses(welcome.members))
+            limit_s = min(2 * limit_s, LINK_DIAL_S_MAX)
 
     def publish(self, kind: Msg, body: bytes) -> None:
         """Send a MEMBERS or WRITES message to the peers that accept it."""

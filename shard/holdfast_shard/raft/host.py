@@ -353,7 +353,7 @@ class MultiRaftHost(ReplicaHost):
     def hand_over_all(self, now: float, may_lead: Callable[[int, int], bool] | None = None) -> bool:
         """Transfer each group that this node leads to its most up-to-date connected voter.
 
-        Voters for which `may_lead(node, group)` is false are chosen only if there is no other.
+        Voters that are silent or behind, or for which `may_lead(node, group)` is false, are the last choice.
         Return True while a transfer is still pending; the caller should then call again.
         """
         if self.halted:
@@ -364,6 +364,7 @@ class MultiRaftHost(ReplicaHost):
             if replica.leading and successors:
                 leading = True
                 if replica.elections.handover is None:
+                    successors = [peer for peer in successors if replica.replication.caught_up(peer)] or successors
                     eligible = [peer for peer in successors if may_lead is None or may_lead(peer, replica.group)]
                     replica.transfer(max(eligible or successors, key=replica.replication.match), now)
         return leading

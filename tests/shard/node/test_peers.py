@@ -11,7 +11,7 @@ from holdfast.protocol.frames import encode
 from holdfast.protocol.levels import KNOWN, NEWEST, OLDEST
 from holdfast.protocol.limits import PROTOCOL_VERSION
 from holdfast.protocol.messages import Hello, Msg, Role, Welcome
-from holdfast.protocol.stream import Connection
+from holdfast.protocol.stream import Connection, pack
 from holdfast_shard.formation import new_formation
 from holdfast_shard.node.environment import Clocks
 from holdfast_shard.node.members import Members
@@ -77,3 +77,25 @@ async def test_recovery_is_logged_if_the_unreachable_peer_connects_first(caplog)
         peers.accepted(hello, Connection(lambda *_: None, lambda *_: None))
     await peers.close()
     assert caplog.text.count("connected again") == 1
+
+
+async def test_peer_that_stops_inside_a_message_is_reported_and_kept_for_the_minimum_silence(monkeypatch):
+    monkeypatch.setattr("holdfast.protocol.stream.LINK_LOOK_S", 0.01)
+    loop, unfinished, closed = asyncio.get_running_loop(), [], asyncio.Queue()
+    formation = new_formation(free_addresses(2), 1, 1, 0).formation
+    members = Members(
+        formation, formation.node(2), SimDisk(seed=0), on_moved=lambda peer: None, publish=lambda body: None
+    )
+    peers = Peers(
+        formation, 2, tls=None, members=members, writes=no_writes(),
+        requires=lambda: OLDEST, clocks=Clocks(lambda: 0.0, lambda: 0.0),
+        on_connected=lambda peer: None, on_disconnected=lambda peer: None, on_message=lambda peer, body: None,
+        on_unfinished=unfinished.append, silence_s_min=0.2,
+    )  # fmt: skip
+    connection = Connection(lambda *_: None, lambda *_: closed.put_nowait(loop.time()))
+    peers.accepted(Hello(PROTOCOL_VERSION, Role.NODE, formation.secret, formation.cluster, 1), connection)
+    began = loop.time()
+    connection.watch()
+    connection.data_received(pack(Msg.PEER, 0, 0, bytes(100))[:50])
+    assert unfinished == [1]
+    assert await closed.get() - began > 0.15

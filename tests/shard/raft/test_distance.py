@@ -93,6 +93,15 @@ def test_cut_of_one_link_and_its_repair_change_no_leader(size: int, cut: set[tup
     assert cluster.put(b"after").term == term
 
 
+@pytest.mark.parametrize("silent", [2, 3])
+def test_stopping_leader_hands_over_to_the_follower_that_responds(silent: int) -> None:
+    cluster = Cluster(3, delay_s=0.1)
+    lead_from(cluster, 1)
+    cluster.isolate(silent)
+    cluster.run(1.2)
+    cluster.run_until(lambda: not cluster.nodes[1].host.hand_over_all(cluster.now), 0.5)
+
+
 def test_longer_election_timeout_tolerates_a_longer_pause_and_round_trip() -> None:
     cluster = Cluster(3, config=ReplicaConfig().with_election_timeout(3.0), delay_s=0.45)
     lead_from(cluster, 1)
