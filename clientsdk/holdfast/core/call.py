@@ -177,7 +177,8 @@ class CoordinatingCall(Call):
     def answered(
         self, kind: int, status: int, token: int, deadline_ms: int, detail: Any, seq: int, sent_ms: float
     ) -> None:
-        pause_ms = share_pause_ms(status, self._out_of_share, self._core.rng)
+        round_trip_s = self._core.group_of(self._name).writes.round_trip_s
+        pause_ms = share_pause_ms(status, self._out_of_share, self._core.rng, round_trip_s)
         if pause_ms is not None and self._core.clock() + pause_ms < self._deadline_ms and not self._is_overtaken:
             self._out_of_share += 1
             self._repeat_after(pause_ms)

@@ -282,7 +282,7 @@ class Hold(Grant):
     def _retry_for_quota(self, status: int) -> bool:
         """Schedule a retry if the shard group may get a larger share of the quota in time. Return whether it was
         scheduled."""
-        pause_ms = share_pause_ms(status, self._out_of_share, self.core.rng)
+        pause_ms = share_pause_ms(status, self._out_of_share, self.core.rng, self.group.writes.round_trip_s)
         if pause_ms is None or self.core.clock() + pause_ms >= self._wait_until_ms:
             return False
         self._out_of_share += 1

@@ -46,14 +46,16 @@ SHARE_PAUSES_MS: Final[tuple[float, ...]] = (30.0, 100.0, 300.0)
 The group requests unused quota from the other groups as soon as it rejects a request. Moving a share takes up to three
 Raft log entries in each direction.
 """
+SHARE_PAUSE_ROUND_TRIPS: Final = 2
+"""The round trips that are added to each pause if the group is distant, because those entries then take longer."""
 SHARED_OUT: Final = frozenset({Status.QUOTA_HELD, Status.QUOTA_WAITERS, Status.QUOTA_SESSIONS})
 
 
-def share_pause_ms(status: int, asked: int, rng: Random) -> float | None:
+def share_pause_ms(status: int, asked: int, rng: Random, round_trip_s: float = 0.0) -> float | None:
     """Return the pause before retrying a request that was already retried ``asked`` times, or None to give up."""
     if status not in SHARED_OUT or asked >= len(SHARE_PAUSES_MS):
         return None
-    return SHARE_PAUSES_MS[asked] * rng.uniform(1.0, 1.25)
+    return SHARE_PAUSES_MS[asked] * rng.uniform(1.0, 1.25) + 1000 * SHARE_PAUSE_ROUND_TRIPS * round_trip_s
 
 
 POSTPONED_SHARE: Final = 8

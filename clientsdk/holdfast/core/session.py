@@ -259,8 +259,8 @@ class SessionPart(LockLease):
                 hold.issue(seq, wait_ms)
 
     def _not_opened(self, status: int, detail: Any) -> None:
-        core = self.group.runtime
-        pause_ms = None if self._ending else share_pause_ms(status, self._out_of_share, core.rng)
+        core, round_trip_s = self.group.runtime, self.group.writes.round_trip_s
+        pause_ms = None if self._ending else share_pause_ms(status, self._out_of_share, core.rng, round_trip_s)
         if pause_ms is not None:
             self._out_of_share += 1
             core.after(pause_ms, self._open_again)
