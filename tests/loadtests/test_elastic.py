@@ -6,7 +6,7 @@ import pytest
 
 from loadtests.elastic import __main__ as elastic
 from loadtests.elastic.cases import CASES
-from tests.system.released.checkout import FIRST_RELEASE, check_out
+from tests.system.released.checkout import RELEASES, check_out
 
 IN_CI = ("replace", "replicas", "groups")
 
@@ -18,5 +18,5 @@ IN_CI = ("replace", "replicas", "groups")
 )
 def test_change_under_load_fails_no_call_and_loses_no_lock(case, tmp_path, monkeypatch):
     monkeypatch.setattr(elastic, "RATIO_MAX", float("inf"))
-    sdks = [f"--sdk={check_out(revision, tmp_path / revision)}/clientsdk" for revision in (FIRST_RELEASE, "b232105")]
+    sdks = [f"--sdk={check_out(revision, tmp_path / revision)}/clientsdk" for revision in RELEASES]
     assert elastic.main([case, "--marks", "100", "--rate", "5", "--seconds", "1", *sdks]) == 0

@@ -23,7 +23,7 @@ from holdfast.errors import HoldfastError, Unauthenticated, Unavailable
 from holdfast.v1 import locks_pb2, locks_pb2_grpc, types_pb2
 from tests.support.polling import until
 from tests.support.ports import free_addresses
-from tests.system.released.checkout import FIRST_RELEASE, check_out, environment_of
+from tests.system.released.checkout import RELEASES, check_out, environment_of
 
 from .running import HOLDFAST
 from .running import holdfast as command
@@ -128,7 +128,7 @@ async def test_every_holder_moves_to_a_router_that_started_during_the_outage(
         "threads": spawn(stack, sys.executable, "-c", THREADED_HOLDER, environment=local),
         "command": spawn(stack, HOLDFAST, "lock", "--ttl", str(TTL_S), "command", *job, environment=direct),
     }
-    for release in (FIRST_RELEASE, "b232105"):
+    for release in RELEASES:
         path = environment_of(check_out(release, tmp_path / release))["PYTHONPATH"]
         holders[release] = spawn(stack, sys.executable, HOLDER, release, environment={**direct, "PYTHONPATH": path})
     assert [holder.stdout.readline() for holder in holders.values()] == ["holding\n"] * len(holders)

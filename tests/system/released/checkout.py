@@ -15,6 +15,8 @@ FIRST_RELEASE = "f5f1ff9"
 LEVEL_2 = "e762c5a"
 """The last commit whose newest level is 2."""
 RELEASE_0_4 = "b232105"
+RELEASE_0_5 = "c3ce5846"
+RELEASES = (FIRST_RELEASE, RELEASE_0_4, RELEASE_0_5)
 ROOT = Path(__file__).parents[3]
 
 

@@ -17,7 +17,7 @@ from holdfast.cluster import LocalCluster, Shape
 from tests.support.polling import wait_until
 
 from ..integration.running import HOLDFAST
-from .checkout import FIRST_RELEASE, check_out, environment_of
+from .checkout import FIRST_RELEASE, RELEASE_0_5, check_out, environment_of
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(300)]
 
@@ -70,6 +70,7 @@ async def lines_of(processes):
 
 async def test_callers_keep_locks_sessions_queue_places_watches_and_recipes(cluster, start, release_0_4, tmp_path):
     releases = {"first": environment_of(check_out(FIRST_RELEASE, tmp_path)), "second": release_0_4, "today": os.environ}
+    releases["third"] = environment_of(check_out(RELEASE_0_5, tmp_path / "third"))
     residents = {name: start(release, sys.executable, RESIDENT, name) for name, release in releases.items()}
     # The path of a socket has at most 107 bytes, which pytest's own folders can exceed.
     with tempfile.TemporaryDirectory() as folder:

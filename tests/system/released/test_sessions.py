@@ -15,7 +15,7 @@ from tests.support.polling import wait_until
 from tests.support.ports import free_addresses
 
 from ..integration.running import HOLDFAST
-from .checkout import FIRST_RELEASE, check_out, environment_of
+from .checkout import RELEASES, check_out, environment_of
 
 pytestmark = pytest.mark.long
 
@@ -36,7 +36,7 @@ def router(stack, release, data, key):
     return http
 
 
-@pytest.mark.parametrize("revision", [FIRST_RELEASE, "b232105"])
+@pytest.mark.parametrize("revision", RELEASES)
 def test_session_from_either_router_is_served_by_both(tmp_path, revision):
     old, data = environment_of(check_out(revision, tmp_path / "old")), tmp_path / "cluster"
     form = [HOLDFAST, "node", "form", "--nodes", *free_addresses(1), "--replicas", "1", "--out", str(data)]
