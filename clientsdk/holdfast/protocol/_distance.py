@@ -16,7 +16,9 @@ OPERATION_S: Final = 0.00005
 WINDOW_S: Final = 0.5
 """The period whose response times are compared with each other."""
 SPREAD_MAX: Final = 1.5
-"""The highest ratio of the median response time to the distance. Beyond it, queueing is the larger problem."""
+"""The highest ratio of the upper quartile of the response times to the distance. Beyond it, the peer counts as busy."""
+FIRST_SPREAD_MAX: Final = 1.2
+"""The highest ratio of the upper quartile to the shortest response time at which a peer starts to count as distant."""
 
 
 class Distance:
@@ -40,8 +42,10 @@ class Distance:
         self._times_s.append(took_s)
         self._shortest_s = min(self._shortest_s, travel_s)
         if now >= self._window_ends:
-            median_s = sorted(self._times_s)[len(self._times_s) // 2]
-            self._start_window(now, self._shortest_s if median_s <= SPREAD_MAX * self._shortest_s else 0.0)
+            times_s = sorted(self._times_s)
+            upper_s = times_s[len(times_s) * 3 // 4]
+            is_steady = self.round_trip_s > 0 or upper_s <= FIRST_SPREAD_MAX * times_s[0]
+            self._start_window(now, self._shortest_s if is_steady and upper_s <= SPREAD_MAX * self._shortest_s else 0.0)
 
     def _start_window(self, now: float, round_trip_s: float) -> None:
         self.round_trip_s = round_trip_s

@@ -135,7 +135,10 @@ class SendQueue:
 
     def _may_pipeline(self, now: float) -> bool:
         """Return whether a request may exceed ``REQUESTS_IN_FLIGHT_MAX`` now, because the group is distant."""
-        gap_s = self.limit.distance.round_trip_s / REQUESTS_PER_ROUND_TRIP
+        limit = self.limit
+        # The estimate takes a high rate for load, but the unloaded round trip can show that nothing is queueing.
+        far_s = limit.far_s if limit.round_trip_s < SPREAD_MAX * limit.far_s else limit.distance.round_trip_s
+        gap_s = far_s / REQUESTS_PER_ROUND_TRIP
         return (
             gap_s > 0
             and self.requests_in_flight < PIPELINED_REQUESTS_MAX
@@ -443,7 +446,7 @@ class ConcurrencyLimit:
         """The shortest recent round trip time with few operations in flight."""
         self.distance = Distance()
         self._remeasure_at = -inf
-        """The earliest time at which a longer distance may discard the baseline again."""
+        """The earliest time at which a longer distance may cause another probe."""
         self._base_s = inf
         """The shortest unloaded round trip time in the current window. ``_base_before_s`` holds the last such
         measurement from an earlier window."""
@@ -515,7 +518,9 @@ class ConcurrencyLimit:
             # The leader has moved or a link has slowed down. If steady load is the cause, the probe will show it.
             self._base_before_s, self._base_s = self.distance.round_trip_s, inf
             self._probing_since = min(self._probing_since, now)
-            self._remeasure_at = self._window_ends = now + BASE_WINDOW_S
+            self._window_ends = now + BASE_WINDOW_S
+            if sample.in_flight > LITTLE:
+                self._remeasure_at = self._window_ends
         elif took_s < SPREAD_MAX * self.far_s and self._probing_since == inf and sample.in_flight > LITTLE:
             # A distant group has many operations in flight even if none of them waits. It needs no probe then.
             self._base_s = min(self.unloaded_s, took_s)

@@ -150,6 +150,26 @@ async def test_session_is_opened_used_and_ended_while_a_group_is_down(cluster, d
             await session.acquire(down)
 
 
+async def test_slow_opening_of_a_missing_part_continues_after_the_keepalive(cluster, monkeypatch):
+    cluster.down = {2}
+    session = await cluster.session()
+    cluster.down = set()
+    has_responded, is_open, reopen = asyncio.Event(), asyncio.Event(), session_parts.Parts.reopen
+
+    async def reopen_slowly(parts, groups):
+        await has_responded.wait()
+        await reopen(parts, groups)
+        is_open.set()
+
+    run_upkeep = sessions._run_upkeep
+    monkeypatch.setattr(sessions, "_run_upkeep", lambda work, respond_at: run_upkeep(work, 0))
+    monkeypatch.setattr(session_parts.Parts, "reopen", reopen_slowly)
+    await session.keep()
+    has_responded.set()
+    await is_open.wait()
+    assert 2 in await session.parts()
+
+
 @pytest.mark.parametrize("is_late", [False, True])
 async def test_keepalive_fails_if_the_session_has_a_lock_in_the_group_that_is_down(cluster, is_late):
     cluster.down = {2} if is_late else set()
