@@ -23,7 +23,7 @@ from .key_state import KeyState
 
 GATHER_S: Final = 0.05
 """The time for which a lookup waits for further commands on its key."""
-WAIT_S_MAX: Final = 1.0
+WAIT_S_MAX: Final = 2.0
 """The longest wait for an allowance."""
 
 

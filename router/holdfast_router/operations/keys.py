@@ -51,6 +51,8 @@ STEPS_PER_OPERATION: Final = 200
 """The number of Lua tokens parsed, or steps run, that cost one more operation."""
 INCLUDED_WRITES: Final = 2
 """The number of writes that a command may send before each further one costs an operation."""
+OPERATIONS_PER_COMMAND: Final = 4
+"""The number of a batch's operations that take as much of a turn as one separate command."""
 ROWS_PER_OPERATION: Final = 4
 """The number of listed names that take as much of a turn as one operation."""
 
@@ -151,6 +153,7 @@ class KeyOperations:
             if isinstance(request, Acquire) and not procedure.may_be_from_holder():
                 return False
             state = await self.holders.state_of(tenant, name)
+            await self.turns.take(tenant, OPERATIONS_PER_COMMAND)
             if state is None or state is FREE or state.is_foreign:
                 return False
             procedure.adopt(state)
@@ -207,7 +210,8 @@ class KeyOperations:
                             raise
                         pause_ms = min(max(error.retry_after_ms, 1), patience_ms)
                     await asyncio.sleep(pause_ms / 1000)
-                    await self.turns.take(caller.tenant, 1)  # The commands of a pipeline all wake up together.
+                    # The commands of a pipeline all wake up together.
+                    await self.turns.take(caller.tenant, OPERATIONS_PER_COMMAND)
         except TimeoutError:
             if is_writing():
                 raise OutcomeUnknown("the write got no response within 4 s, and may still take effect") from None

@@ -16,7 +16,7 @@ from holdfast.protocol.limits import STALLED_S, UNFINISHED_S
 from holdfast.protocol.stream import notice_silence
 from holdfast.servers.connections import ConnectionLimit
 
-from .pacing import FREE_STEPS, Budget
+from .pacing import FREE_STEPS, TURN_COMMANDS_MAX
 from .protocol import ANONYMOUS_BYTES_MAX, COMMAND_BYTES_MAX, Parser, ProtocolError, encode
 from .replies import Error, Reply
 from .session import Session, Work, error_reply
@@ -27,8 +27,6 @@ PIPELINED_BYTES_MAX: Final = 256 << 10
 """The total size of those commands at which the connection starts no further ones."""
 UNREAD_BYTES_MAX: Final = 1 << 20
 """The size of the replies that the client has not read at which the connection starts no further commands."""
-TURN_COMMANDS_MAX: Final = 32
-"""The number of commands that the busy connections of a tenant together start in one turn of the event loop."""
 TURN_BYTES_MAX: Final = 8 << 10
 """The total size of commands after which a connection lets the event loop serve others."""
 LOGIN_S: Final = 10.0
@@ -145,11 +143,9 @@ class RespConnection(asyncio.Protocol):
     def _schedule(self) -> None:
         if not self._is_scheduled:
             self._is_scheduled = True
-            self.session.pacer.budget.busy_connections += 1
-            self._loop.call_soon(self._resume, self.session.pacer.budget)
+            self.session.pacer.budget.schedule(self._resume)
 
-    def _resume(self, budget: Budget) -> None:
-        budget.busy_connections -= 1
+    def _resume(self) -> None:
         self._is_scheduled = False
         self._advance()
 
@@ -192,7 +188,7 @@ class RespConnection(asyncio.Protocol):
         """Start commands from the buffer, and return True if no complete one is left and writing is not paused."""
         session, count, total = self.session, 0, 0
         while self._parser.buffer:
-            if count * (1 + session.pacer.budget.busy_connections) >= TURN_COMMANDS_MAX or total >= TURN_BYTES_MAX:
+            if count * (1 + len(session.pacer.budget.busy)) >= TURN_COMMANDS_MAX or total >= TURN_BYTES_MAX:
                 self._schedule()
                 return False
             is_full = len(self._pending) >= PIPELINED_MAX or self._pending_bytes >= PIPELINED_BYTES_MAX

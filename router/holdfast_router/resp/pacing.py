@@ -7,6 +7,8 @@ decide the script's priority. This work is counted in steps of a few microsecond
 from __future__ import annotations
 
 import asyncio
+from collections import deque
+from collections.abc import Callable
 from contextlib import nullcontext
 from dataclasses import dataclass, field
 from typing import Final
@@ -24,6 +26,8 @@ HEAVY_STEPS: Final = 1_000
 """The number of steps after which a connection is *heavy*, and lets the tenant's other connections go first."""
 RESERVE_STEPS: Final = 15_000
 """The number of steps beyond the burst that connections may take before they are heavy."""
+TURN_COMMANDS_MAX: Final = 32
+"""The number of commands that the busy connections of a tenant together start in one turn of the event loop."""
 _CHECK_S: Final = 0.001
 
 
@@ -36,8 +40,25 @@ class Budget:
     queue: asyncio.Lock = field(default_factory=asyncio.Lock)
     heavy_queue: asyncio.Lock = field(default_factory=asyncio.Lock)
     """Heavy connections enter ``queue`` one at a time."""
-    busy_connections: int = 0
-    """The number of connections that have more commands to start in the next turn of the event loop."""
+    busy: deque[Callable[[], None]] = field(default_factory=deque)
+    """The callbacks of the connections that have more commands to start."""
+    _is_scheduled: bool = False
+
+    def schedule(self, resume: Callable[[], None]) -> None:
+        """Let a connection continue in a later turn of the event loop, after the tenant's other busy connections."""
+        self.busy.append(resume)
+        if not self._is_scheduled:
+            self._is_scheduled = True
+            asyncio.get_running_loop().call_soon(self._resume_some)
+
+    def _resume_some(self) -> None:
+        try:
+            for _ in range(min(len(self.busy), TURN_COMMANDS_MAX)):
+                self.busy.popleft()()
+        finally:
+            self._is_scheduled = bool(self.busy)
+            if self.busy:
+                asyncio.get_running_loop().call_soon(self._resume_some)
 
 
 class Pacer:
