@@ -31,6 +31,7 @@ from holdfast.protocol.tls import (
 from holdfast.servers import connections
 from holdfast.servers.connections import Acceptor
 from holdfast.servers.links import open_link
+from tests.support.polling import until
 
 CLUSTER = "c1"
 
@@ -46,13 +47,14 @@ def made(tmp_path: Path) -> Path:
 
 
 class Listening:
-    def __init__(self, certificates: Certificates) -> None:
+    def __init__(self, certificates: Certificates, queued_max: int = 0) -> None:
         self.accepted: asyncio.Queue[Connection] = asyncio.Queue()
         self.failed: list[tuple[str, str]] = []
         self.acceptor = Acceptor(
             lambda: Connection(self._echo, lambda c, e: None, on_open=self.accepted.put_nowait),
             tls=lambda: certificates.listening,
             on_failed=lambda address, why: self.failed.append((address, why)),
+            queued_max=queued_max,
         )
         self.address = ""
 
@@ -61,8 +63,8 @@ class Listening:
 
 
 @asynccontextmanager
-async def listening(certificates: Certificates) -> AsyncIterator[Listening]:
-    found = Listening(certificates)
+async def listening(certificates: Certificates, queued_max: int = 0) -> AsyncIterator[Listening]:
+    found = Listening(certificates, queued_max)
     host, port = await found.acceptor.listen("127.0.0.1", 0)
     found.address = f"{host}:{port}"
     try:
@@ -269,3 +271,24 @@ def test_plaintext_is_allowed_only_on_loopback_by_default() -> None:
     check_plaintext("10.0.0.1:1", allowed=True)
     with pytest.raises(ValueError, match="--plaintext"):
         check_plaintext("10.0.0.1:1", allowed=False)
+
+
+async def test_handshakes_beyond_the_limit_wait_in_a_bounded_queue(made: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(connections, "HANDSHAKES_PER_ADDRESS_MAX", 1)
+    security = Certificates(files(made, "router")).toward(node_name(1, CLUSTER))
+    async with listening(Certificates(files(made, "node-1")), queued_max=3) as server:
+        with await silent(server.address, "127.0.0.1"):
+            crowd = asyncio.gather(*(dial(server.address, security) for _ in range(4)), return_exceptions=True)
+            await until(lambda: server.failed)
+        connected = [each[0] for each in await crowd if isinstance(each, tuple)]
+        for connection in connected:
+            connection.abort()
+        assert len(connected) == 3
+
+
+async def test_queued_handshake_times_out(made: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(connections, "HANDSHAKES_PER_ADDRESS_MAX", 0)
+    monkeypatch.setattr(connections, "QUEUED_S", 0.01)
+    async with listening(Certificates(files(made, "node-1")), queued_max=1) as server:
+        with await silent(server.address, "127.0.0.1") as waiting:
+            assert await asyncio.get_running_loop().sock_recv(waiting, 1) == b""

@@ -15,7 +15,7 @@ from holdfast.protocol.tenants import KeyRole, Principal
 from holdfast_router.grpc.server import STREAMS_PER_CONNECTION_MAX
 from holdfast_router.operations.bulkheads import STALLED_STREAMS_MAX, Bulkheads
 from holdfast_router.operations.callers import Caller
-from holdfast_router.operations.requests import Get
+from holdfast_router.operations.requests import Get, Renew
 
 
 async def test_calls_for_stalled_group_are_limited_for_each_connection():
@@ -25,12 +25,12 @@ async def test_calls_for_stalled_group_are_limited_for_each_connection():
     bulkheads = Bulkheads(Mock(of_locks={1: dispatch}), lambda: table, Mock(), admission, Mock())
     recovered = asyncio.Event()
 
-    def call(connection):
+    def call(connection, kind=Get):
         caller = Caller(Principal(1, "key", KeyRole.LOCKS, ""), 0.0, connection=connection)
-        return asyncio.ensure_future(bulkheads.admitted(caller, Get(name="a"), recovered.wait))
+        return asyncio.ensure_future(bulkheads.admitted(caller, kind(name="a"), recovered.wait))
 
     assert STALLED_STREAMS_MAX < STREAMS_PER_CONNECTION_MAX
-    waiting = [*(call("first") for _ in range(STALLED_STREAMS_MAX)), call("second")]
+    waiting = [*(call("first") for _ in range(STALLED_STREAMS_MAX)), call("second"), call("first", Renew)]
     with pytest.raises(Unavailable):
         await asyncio.wait_for(call("first"), 20)
     recovered.set()

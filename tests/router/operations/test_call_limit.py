@@ -47,3 +47,12 @@ def test_slots_are_freed_when_calls_end() -> None:
     for priority, places in (False, OPEN // 2), (True, OPEN // 2 + RESERVED // 2), (False, OPEN // 2):
         with ExitStack() as there:
             assert enter(call_limit, there, 1, priority=priority) == places
+
+
+def test_streams_of_holders_leave_the_reserve_to_renewals() -> None:
+    call_limit = CallLimit(TOTAL)
+    with ExitStack() as there:
+        with pytest.raises(Overloaded):
+            while True:
+                there.enter_context(call_limit.of(1, priority=True, is_stream=True))
+        assert enter(call_limit, there, 1, priority=True) == RESERVED // 2

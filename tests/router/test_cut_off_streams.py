@@ -1,0 +1,60 @@
+"""Tests that a router which cannot renew a stream's lease lets the holder continue at another router."""
+
+from __future__ import annotations
+
+import asyncio
+from unittest.mock import AsyncMock
+
+import pytest
+
+from holdfast.errors import Unavailable
+from holdfast.v1 import sessions_pb2 as pb
+from holdfast_router.grpc.sessions import SessionService
+from holdfast_router.operations import holdings, resumable
+from holdfast_router.operations.requests import HoldLock, Renewed, Resume
+
+pytestmark = pytest.mark.timeout(20)
+
+
+async def never(*_, **__):
+    await asyncio.Event().wait()
+
+
+@pytest.fixture(params=[never, Unavailable("no leader")], ids=["silent", "rejecting"])
+def failing(request, monkeypatch):
+    monkeypatch.setattr(holdings, "RESUME_PART", 1.0)
+    monkeypatch.setattr(holdings, "RENEWAL_PATIENCE_MS_MIN", 20)
+    return AsyncMock(side_effect=request.param)
+
+
+def test_holder_with_a_ttl_of_ten_seconds_has_four_to_move():
+    assert holdings.renewal_patience_s(6500, 10_000) == 2.5
+
+
+async def test_hold_that_cannot_be_renewed_is_left_and_can_be_resumed(node, router, failing, monkeypatch, request):
+    caller = node.caller(router)
+    holding = await router.operations.hold(caller, HoldLock(name=request.node.name, ttl_ms=60_000, resumable=True))
+    grant = holding.tell()
+    with monkeypatch.context() as patch:
+        patch.setattr(resumable, "ask", failing)
+        holding.doubt()
+        assert (await holding.news()).reason == "left"
+    holding.end(hung_up=False)
+    resumed = await router.operations.resume(caller, Resume(lock_id=grant.lock_id, secret=grant.secret, ttl_ms=60_000))
+    assert isinstance(resumed.tell(), Renewed)
+    resumed.end(hung_up=False)
+
+
+async def test_attach_that_cannot_renew_ends_while_the_session_lives(node, router, failing, monkeypatch):
+    async def messages():
+        yield pb.AttachRequest(ttl={"seconds": 60})
+        yield pb.AttachRequest(number=1)
+        await never()
+
+    service, caller = SessionService(router.operations), node.caller(router)
+    responses = service.attach(caller, messages())
+    session = (await anext(responses)).session
+    with monkeypatch.context() as patch, pytest.raises(Unavailable):
+        patch.setattr(router.operations, "keep_session", failing)
+        await anext(responses)
+    assert (await service.keep_alive(caller, pb.KeepAliveRequest(session=session))).expires_in.seconds > 0
