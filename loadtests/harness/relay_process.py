@@ -12,6 +12,8 @@ import random
 import resource
 import select
 import selectors
+import socket
+import struct
 import sys
 import time
 from collections import defaultdict
@@ -29,8 +31,7 @@ BACKLOG_S: Final = 0.02
 """The sending time that one connection may reserve on a narrow link, so that connections share the link fairly."""
 RETRANSMISSION_S: Final = 0.2
 """The minimum delay that a lost packet causes, as on Linux."""
-LOOKUPS: Final = 3
-"""The attempts to find a socket. The kernel's table can skip a row while other sockets close."""
+NETLINK_SOCK_DIAG, SOCK_DIAG_BY_FAMILY, NLM_F_REQUEST, TCP_ESTABLISHED = 4, 20, 1, 1
 
 
 class Bandwidth:
@@ -118,13 +119,13 @@ class Switch:
                 while await reader.read(CHUNK_BYTES):
                     pass
                 return
-            source = await asyncio.to_thread(_dialing_host, self._registry, *ports)
+            source = _dialing_host(self._registry, *ports)
             began = time.monotonic()
             await self._links[source, target].cross()
             await self._links[target, source].cross()
             if time.monotonic() - began > RETRANSMISSION_S:
                 # A real network delivers nothing from a process that stopped waiting for the handshake.
-                await asyncio.to_thread(_socket_name, *ports)
+                _socket_name(*ports)
             far_reader, far_writer = await asyncio.open_connection(*address.rsplit(":", 1))
             await asyncio.gather(
                 self._carry(reader, far_writer, source, target), self._carry(far_reader, writer, target, source)
@@ -187,13 +188,16 @@ def _dialing_host(registry: Path, from_port: int, to_port: int) -> int:
 
 def _socket_name(from_port: int, to_port: int) -> str:
     """Return the name that a connected socket has in ``/proc/PID/fd``. Raise ``ConnectionError`` if it is closed."""
-    local, remote = f":{from_port:04X} ", f":{to_port:04X} 01 "  # State 01 is ESTABLISHED.
-    for table in ("tcp", "tcp6") * LOOKUPS:  # gRPC and Java use IPv6 sockets for IPv4 addresses.
-        with suppress(FileNotFoundError), Path("/proc/net", table).open() as rows:
-            for row in rows:
-                if remote in row and local in row:
-                    return f"socket:[{row.split()[9]}]"
-    raise ConnectionError("the connection is closed")
+    # This is a query of sock_diag(7). Reading /proc/net/tcp instead takes too long on a machine with many connections.
+    loopback = socket.inet_aton("127.0.0.1")
+    request = struct.pack("=BB2xi", socket.AF_INET, socket.IPPROTO_TCP, -1)
+    request += struct.pack("!HH16s16s4xq", from_port, to_port, loopback, loopback, -1)
+    with socket.socket(socket.AF_NETLINK, socket.SOCK_DGRAM, NETLINK_SOCK_DIAG) as kernel:
+        kernel.send(struct.pack("=IHH8x", 16 + len(request), SOCK_DIAG_BY_FAMILY, NLM_F_REQUEST) + request)
+        kind, state, inode = struct.unpack_from("=4xH11xB66xI", kernel.recv(4096))
+    if (kind, state) != (SOCK_DIAG_BY_FAMILY, TCP_ESTABLISHED):
+        raise ConnectionError("the connection is closed")
+    return f"socket:[{inode}]"
 
 
 class _PreciseSelector(selectors.DefaultSelector):
