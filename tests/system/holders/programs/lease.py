@@ -7,6 +7,8 @@ SIGUSR1 after the end of the work sends a late copy of the acquire request.
 from __future__ import annotations
 
 import contextlib
+import itertools
+import os
 import signal
 import threading
 import time
@@ -33,22 +35,19 @@ class Refused(Exception):
         self.definite = definite
 
 
-def repeat(call, seconds):
-    deadline = time.monotonic() + seconds
-    while True:
-        try:
-            return call()
-        except TryAgain:
-            if time.monotonic() > deadline:
-                raise
-        time.sleep(PAUSE_S)
-
-
 class Lease:
-    """One lock and its deadline. Subclasses send the requests."""
+    """One lock and its deadline. Subclasses send the requests.
 
-    def __init__(self, options):
+    The lease is renewed every ``renew_s``. After an error, or ``call_s`` without a response, it moves to the next of
+    ``routers``, which are HOST:PORT addresses.
+    """
+
+    def __init__(self, options, routers, renew_s=RENEW_S, call_s=CALL_S):
         self.options = options
+        self._routers = itertools.cycle(routers)
+        self.router = next(self._routers)
+        self.renew_s = renew_s
+        self.call_s = call_s
         self.request_id = uuid.uuid4().hex
         self.token = 0
         self.deadline = 0.0
@@ -79,6 +78,34 @@ class Lease:
     def extend(self, deadline):
         self.deadline = max(self.deadline, deadline)
 
+    def await_renewal(self, sent_at):
+        self.is_over.wait(sent_at + self.renew_s - time.monotonic())
+
+    def silence_s(self):
+        """Return the time without an event after which a stream counts as dead."""
+        return max((self.deadline - time.monotonic()) / 2, RENEW_S)
+
+    def repeat(self, call, seconds):
+        deadline = time.monotonic() + seconds
+        while True:
+            try:
+                return call()
+            except TryAgain:
+                if time.monotonic() > deadline:
+                    raise
+            self._change_router()
+
+    def _change_router(self):
+        self.router = next(self._routers)
+        time.sleep(PAUSE_S)
+
+    def start(self):
+        """Acquire the lock, and renew it in the background."""
+        self.repeat(self.open, PATIENCE_S)
+        self.repeat(self.acquire, self.options.wait + PATIENCE_S)
+        if not isinstance(self, SessionLease):
+            self.start_keeping()
+
     def start_keeping(self):
         threading.Thread(target=self._keep_until_over, daemon=True).start()
 
@@ -87,7 +114,7 @@ class Lease:
             try:
                 self.keep()
             except TryAgain:
-                time.sleep(PAUSE_S)
+                self._change_router()
             except Refused as error:
                 if error.code not in ("unauthenticated", "forbidden"):  # these leave the last deadline valid
                     self.loss = error.code
@@ -97,8 +124,8 @@ class Lease:
 class SessionLease(Lease):
     """A lock whose deadline is that of its session."""
 
-    def __init__(self, options):
-        super().__init__(options)
+    def __init__(self, *arguments):
+        super().__init__(*arguments)
         self.session = ""
         self._lost = {}
         self._granted_at = 0.0
@@ -132,20 +159,17 @@ def work(lease):
 
 def hold(lease):
     try:
-        repeat(lease.open, PATIENCE_S)
-        repeat(lease.acquire, lease.options.wait + PATIENCE_S)
+        lease.start()
     except KeyboardInterrupt:
         return "cancelled"
     except Refused as error:
         return "timeout" if error.code in ("lock-timeout", "not-due") and error.definite else f"error {error.code}"
     report("granted", lease.token)
-    if not isinstance(lease, SessionLease):
-        lease.start_keeping()
     was_kept = work(lease)
     time.sleep(CLEAN_UP_S)
     report("stopped")
     try:
-        repeat(lease.finish if was_kept else lease.release, PATIENCE_S)
+        lease.repeat(lease.finish if was_kept else lease.release, PATIENCE_S)
     except (TryAgain, Refused) as error:
         if was_kept:
             return f"error {error!r}"
@@ -154,19 +178,20 @@ def hold(lease):
 
 def send_late_copy(lease):
     try:
-        repeat(lease.acquire, PATIENCE_S)
+        lease.repeat(lease.acquire, PATIENCE_S)
     except Refused as error:
         report("repeated", error.code)
     else:
         report("repeated", "granted", lease.token)
 
 
-def main(kinds):
+def main(variable, kinds):
+    """Run the program with the router that the environment variable ``variable`` names."""
     arguments = parser()
     arguments.add_argument("--kind", required=True, choices=kinds)
     arguments.add_argument("--steal", action="store_true")
     options = arguments.parse_args()
-    lease = kinds[options.kind](options)
+    lease = kinds[options.kind](options, [os.environ[variable].rpartition("//")[2]])
     outcome = hold(lease)
     if not isinstance(lease, SessionLease):
         lease.is_over.set()

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import contextlib
+import functools
 import os
+import threading
 import time
 from datetime import timedelta
 
@@ -19,13 +21,12 @@ from holdfast.v1 import (
     sessions_pb2_grpc,
     types_pb2,
 )
-from tests.system.holders.programs.lease import CALL_S, RENEW_S, WINDOW_S, Lease, Refused, SessionLease, TryAgain, main
+from tests.system.holders.programs.lease import WINDOW_S, Lease, Refused, SessionLease, TryAgain, main
 
 RECONNECT = [(f"grpc.{which}_reconnect_backoff_ms", 200) for which in ("initial", "max")]
-CHANNEL = grpc.insecure_channel(os.environ["HOLDFAST_GRPC"], [*RECONNECT, ("grpc.enable_http_proxy", 0)])
-LOCKS = locks_pb2_grpc.LockServiceStub(CHANNEL)
-SESSIONS = sessions_pb2_grpc.SessionServiceStub(CHANNEL)
-RECIPES = recipes_pb2_grpc.RecipeServiceStub(CHANNEL)
+LOCKS = locks_pb2_grpc.LockServiceStub
+SESSIONS = sessions_pb2_grpc.SessionServiceStub
+RECIPES = recipes_pb2_grpc.RecipeServiceStub
 METADATA = [("authorization", f"Bearer {os.environ['HOLDFAST_API_KEY']}")]
 
 
@@ -44,13 +45,30 @@ def translated_errors():
         raise Refused(trailers["holdfast-code"], info.metadata["definite"] == "true") from error
 
 
-def call(method, request, wait_s=0):
-    pending = method.future(request, timeout=wait_s + CALL_S, metadata=METADATA)
+@functools.cache
+def stub(service, router, connect_s):
+    # Despite its name, the minimum backoff is the time limit for connecting.
+    settings = [*RECONNECT, ("grpc.min_reconnect_backoff_ms", connect_s * 1000), ("grpc.enable_http_proxy", 0)]
+    return service(grpc.insecure_channel(router, settings))
+
+
+def call(lease, service, name, request, wait_s=0):
+    method = getattr(stub(service, lease.router, lease.call_s), name)
+    pending = method.future(request, timeout=wait_s + lease.call_s, metadata=METADATA)
     try:
         with translated_errors():
             return pending.result()
     finally:
         pending.cancel()
+
+
+def next_response(stream, timeout_s):
+    timer = threading.Timer(timeout_s, stream.cancel)
+    timer.start()
+    try:
+        return next(stream, None)
+    finally:
+        timer.cancel()
 
 
 def seconds(duration):
@@ -63,7 +81,7 @@ def acquire(lease, **fields):
     request = locks_pb2.AcquireRequest(
         name=options.name, wait=wait, steal=options.steal, request_id=lease.request_id, **fields
     )
-    grant = call(LOCKS.Acquire, request, options.wait).grant
+    grant = call(lease, LOCKS, "Acquire", request, options.wait).grant
     return grant, types_pb2.GrantRef(lock_id=grant.lock_id)
 
 
@@ -78,12 +96,14 @@ class Renewed(Lease):
 
     def keep(self):
         sent_at = time.monotonic()
-        renewed = call(LOCKS.Renew, locks_pb2.RenewRequest(grant=self._grant, ttl=timedelta(seconds=self.options.ttl)))
+        renewed = call(
+            self, LOCKS, "Renew", locks_pb2.RenewRequest(grant=self._grant, ttl=timedelta(seconds=self.options.ttl))
+        )
         self.extend(sent_at + seconds(renewed.expires_in))
-        self.is_over.wait(RENEW_S)
+        self.await_renewal(sent_at)
 
     def release(self):
-        call(LOCKS.Release, locks_pb2.ReleaseRequest(grant=self._grant))
+        call(self, LOCKS, "Release", locks_pb2.ReleaseRequest(grant=self._grant))
 
 
 class Recipe(Renewed):
@@ -94,18 +114,18 @@ class Recipe(Renewed):
         times = {"ttl": timedelta(seconds=options.ttl), "wait": timedelta(seconds=options.wait)}
         named = {"name": options.name, "request_id": self.request_id, **times}
         method, request = {
-            "once": (RECIPES.Once, recipes_pb2.OnceRequest(every=timedelta(seconds=WINDOW_S), retry=True, **named)),
-            "claim": (RECIPES.Claim, recipes_pb2.ClaimRequest(prefix=options.name.rpartition("/")[0] + "/", **times)),
-            "election": (RECIPES.Campaign, recipes_pb2.CampaignRequest(**named)),
+            "once": ("Once", recipes_pb2.OnceRequest(every=timedelta(seconds=WINDOW_S), retry=True, **named)),
+            "claim": ("Claim", recipes_pb2.ClaimRequest(prefix=options.name.rpartition("/")[0] + "/", **times)),
+            "election": ("Campaign", recipes_pb2.CampaignRequest(**named)),
         }[options.kind]
-        response = call(method, request, options.wait)
+        response = call(self, RECIPES, method, request, options.wait)
         grant, self._receipt = response.grant, getattr(response, "receipt", "")
         self.token, self._grant = grant.token, types_pb2.GrantRef(lock_id=grant.lock_id)
         self.extend(sent_at + seconds(grant.expires_in))
 
     def finish(self):
         if self._receipt:
-            call(RECIPES.Done, recipes_pb2.DoneRequest(receipt=self._receipt))
+            call(self, RECIPES, "Done", recipes_pb2.DoneRequest(receipt=self._receipt))
         else:
             self.release()
 
@@ -115,7 +135,9 @@ class KeptAlive(SessionLease):
 
     def open(self):
         sent_at, ttl = time.monotonic(), timedelta(seconds=self.options.ttl)
-        created = call(SESSIONS.Create, sessions_pb2.CreateRequest(ttl=ttl, request_id=f"session-{self.request_id}"))
+        created = call(
+            self, SESSIONS, "Create", sessions_pb2.CreateRequest(ttl=ttl, request_id=f"session-{self.request_id}")
+        )
         self.session, self._seen = created.session, created.seen
         self.extend(sent_at + seconds(created.expires_in))
         self.start_keeping()
@@ -126,26 +148,26 @@ class KeptAlive(SessionLease):
 
     def keep(self):
         sent_at = time.monotonic()
-        kept = call(SESSIONS.KeepAlive, sessions_pb2.KeepAliveRequest(session=self.session, seen=self._seen))
+        kept = call(self, SESSIONS, "KeepAlive", sessions_pb2.KeepAliveRequest(session=self.session, seen=self._seen))
         self._note_losses(sent_at, kept)
         self._seen = kept.seen
         self.extend(sent_at + seconds(kept.expires_in))
-        self.is_over.wait(RENEW_S)
+        self.await_renewal(sent_at)
 
     def _note_losses(self, sent_at, response):
         lost = {lock.token: types_pb2.EndReason.Name(lock.reason).split("_", 2)[2].lower() for lock in response.lost}
         self.note_keepalive(sent_at, lost, response.more_lost, [lock.token for lock in response.held.locks])
 
     def release(self):
-        call(LOCKS.Release, locks_pb2.ReleaseRequest(grant=self._grant))
+        call(self, LOCKS, "Release", locks_pb2.ReleaseRequest(grant=self._grant))
 
     def close(self):
         super().close()
-        call(SESSIONS.End, sessions_pb2.EndRequest(session=self.session))
+        call(self, SESSIONS, "End", sessions_pb2.EndRequest(session=self.session))
 
 
 class Attached(KeptAlive):
-    """A session that an ``Attach`` stream extends. When the stream breaks, it attaches again."""
+    """A session that an ``Attach`` stream extends. When the stream breaks or falls silent, it attaches again."""
 
     def keep(self):
         sent_at = []
@@ -154,17 +176,21 @@ class Attached(KeptAlive):
             while True:
                 sent_at.append(time.monotonic())
                 yield sessions_pb2.AttachRequest(session=self.session, number=len(sent_at))
-                if self.is_over.wait(RENEW_S):
+                if self.is_over.wait(self.renew_s):
                     return
 
+        stream = stub(SESSIONS, self.router, self.call_s).Attach(numbered_messages(), metadata=METADATA)
+        timeout_s = self.call_s
         with translated_errors():
-            for response in SESSIONS.Attach(numbered_messages(), metadata=METADATA):
+            while not self.is_over.is_set() and (response := next_response(stream, timeout_s)):
                 self._note_losses(sent_at[0], response)
                 self.extend(sent_at[response.number - 1] + seconds(response.expires_in))
+                timeout_s = self.silence_s()
 
 
 if __name__ == "__main__":
     main(
+        "HOLDFAST_GRPC",
         {"renew": Renewed, "tree": Renewed, "keepalive": KeptAlive, "attach": Attached}
-        | dict.fromkeys(("once", "claim", "election"), Recipe)
+        | dict.fromkeys(("once", "claim", "election"), Recipe),
     )

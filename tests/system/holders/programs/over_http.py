@@ -9,14 +9,14 @@ import socket
 import time
 from http.client import HTTPConnection, HTTPException
 
-from tests.system.holders.programs.lease import CALL_S, RENEW_S, WINDOW_S, Lease, Refused, SessionLease, TryAgain, main
+from tests.system.holders.programs.lease import WINDOW_S, Lease, Refused, SessionLease, TryAgain, main
 
 DELIVERY_S = 1.0
 """How long an event may be under way. A hold that hanging up releases is safe only if there is such a bound."""
 
 
-def connect(timeout_s):
-    return HTTPConnection(os.environ["HOLDFAST_HTTP_URL"].removeprefix("http://"), timeout=timeout_s)
+def connect(lease, wait_s):
+    return HTTPConnection(lease.router, timeout=wait_s + lease.call_s)
 
 
 @contextlib.contextmanager
@@ -41,8 +41,8 @@ def send(connection, path, body, request_id="", method="POST"):
     return response
 
 
-def call(path, body, request_id="", *, wait_s=0, method="POST"):
-    with network_errors(), contextlib.closing(connect(wait_s + CALL_S)) as connection:
+def call(lease, path, body, request_id="", *, wait_s=0, method="POST"):
+    with network_errors(), contextlib.closing(connect(lease, wait_s)) as connection:
         return json.load(send(connection, path, body, request_id, method))
 
 
@@ -69,14 +69,14 @@ class Granted(Lease):
 
     def take(self, **fields):
         sent_at, (path, request) = time.monotonic(), request_of(self.options)
-        grant = call(path, request | fields, self.request_id, wait_s=self.options.wait)
+        grant = call(self, path, request | fields, self.request_id, wait_s=self.options.wait)
         self.token, self._receipt = grant["token"], grant.get("receipt")
         self.extend(sent_at + grant["expires_in_ms"] / 1000)
         return grant
 
     def finish(self):
         if self._receipt:
-            call("/v1/done", {"receipt": self._receipt}, f"done-{self.request_id}")
+            call(self, "/v1/done", {"receipt": self._receipt}, f"done-{self.request_id}")
         else:
             self.release()
 
@@ -89,51 +89,51 @@ class Renewed(Granted):
 
     def keep(self):
         sent_at = time.monotonic()
-        renewed = call("/v1/renew", {"lock_id": self._lock_id, "ttl_ms": self.options.ttl * 1000})
+        renewed = call(self, "/v1/renew", {"lock_id": self._lock_id, "ttl_ms": self.options.ttl * 1000})
         self.extend(sent_at + renewed["expires_in_ms"] / 1000)
-        self.is_over.wait(RENEW_S)
+        self.await_renewal(sent_at)
 
     def release(self):
-        call("/v1/release", {"lock_id": self._lock_id})
+        call(self, "/v1/release", {"lock_id": self._lock_id})
 
 
 class Session(SessionLease):
     def open(self):
         sent_at = time.monotonic()
-        created = call("/v1/sessions", {"ttl_ms": self.options.ttl * 1000}, f"session-{self.request_id}")
+        created = call(self, "/v1/sessions", {"ttl_ms": self.options.ttl * 1000}, f"session-{self.request_id}")
         self.session, self._seen = created["session"], created["seen"]
         self.extend(sent_at + created["expires_in_ms"] / 1000)
         self.start_keeping()
 
     def acquire(self):
         request = acquire_request(self.options, session=self.session)
-        grant = call("/v1/acquire", request, self.request_id, wait_s=self.options.wait)
+        grant = call(self, "/v1/acquire", request, self.request_id, wait_s=self.options.wait)
         self._lock_id = grant["lock_id"]
         self.note_grant(grant["token"])
 
     def keep(self):
         sent_at = time.monotonic()
-        kept = call(f"/v1/sessions/{self.session}/keepalive", {"seen": self._seen})
+        kept = call(self, f"/v1/sessions/{self.session}/keepalive", {"seen": self._seen})
         lost = {lock["token"]: lock["reason"] for lock in kept.get("lost", ())}
         self.note_keepalive(sent_at, lost, kept.get("more_lost"), [lock["token"] for lock in kept.get("locks") or ()])
         self._seen = kept["seen"]
         self.extend(sent_at + kept["expires_in_ms"] / 1000)
-        self.is_over.wait(RENEW_S)
+        self.await_renewal(sent_at)
 
     def release(self):
-        call("/v1/release", {"lock_id": self._lock_id})
+        call(self, "/v1/release", {"lock_id": self._lock_id})
 
     def close(self):
         super().close()
-        call(f"/v1/sessions/{self.session}", None, method="DELETE")
+        call(self, f"/v1/sessions/{self.session}", None, method="DELETE")
 
 
 class Stream:
     """The server-sent events in the response to one request."""
 
-    def __init__(self, path, body, request_id="", *, wait_s=0):
+    def __init__(self, lease, path, body, request_id="", *, wait_s=0):
         self.sent_at = time.monotonic()
-        self._connection = connect(wait_s + CALL_S)
+        self._connection = connect(lease, wait_s)
         with network_errors(), contextlib.ExitStack() as unless_open:
             unless_open.callback(self._connection.close)
             self._connection.connect()
@@ -168,8 +168,8 @@ class HangUp(Lease):
 
     def acquire(self):
         request = acquire_request(self.options, ttl_ms=self.options.ttl * 1000)
-        self._stream = Stream("/v1/hold", request, wait_s=self.options.wait)
-        _, grant = self._stream.next_event(CALL_S)
+        self._stream = Stream(self, "/v1/hold", request, wait_s=self.options.wait)
+        _, grant = self._stream.next_event(self.call_s)
         self.token = grant["token"]
         self.extend(time.monotonic() - DELIVERY_S + min(grant["expires_in_ms"] / 1000, self.options.ttl))
 
@@ -190,17 +190,17 @@ class Resumable(Lease):
 
     def acquire(self):
         request = acquire_request(self.options, ttl_ms=self.options.ttl * 1000, resumable=True)
-        self._stream = Stream("/v1/hold", request, self.request_id, wait_s=self.options.wait)
-        _, grant = self._stream.next_event(CALL_S)
+        self._stream = Stream(self, "/v1/hold", request, self.request_id, wait_s=self.options.wait)
+        _, grant = self._stream.next_event(self.call_s)
         self.token, self._proof = grant["token"], {"lock_id": grant["lock_id"], "secret": grant["secret"]}
         self.extend(self._stream.sent_at + grant["expires_in_ms"] / 1000)
 
     def keep(self):
         stream, self._stream = self._stream, None
-        stream = stream or Stream("/v1/hold/resume", {**self._proof, "ttl_ms": self.options.ttl * 1000})
+        stream = stream or Stream(self, "/v1/hold/resume", {**self._proof, "ttl_ms": self.options.ttl * 1000})
         try:
             while not self.is_over.is_set():
-                event, data = stream.next_event(max((self.deadline - time.monotonic()) / 2, RENEW_S))
+                event, data = stream.next_event(self.silence_s())
                 if data.get("reason") == "left":
                     return
                 check_kept(event, data)
@@ -209,7 +209,7 @@ class Resumable(Lease):
             stream.hang_up()
 
     def release(self):
-        call("/v1/release", self._proof)
+        call(self, "/v1/release", self._proof)
 
 
 class ResumedRecipe(Granted, Resumable):
@@ -222,7 +222,8 @@ class ResumedRecipe(Granted, Resumable):
 
 if __name__ == "__main__":
     main(
+        "HOLDFAST_HTTP_URL",
         {"session": Session, "hang_up": HangUp, "resumable": Resumable}
         | dict.fromkeys(("renew", "once", "claim", "election", "tree"), Renewed)
-        | dict.fromkeys(("once_resumable", "claim_resumable", "election_resumable"), ResumedRecipe)
+        | dict.fromkeys(("once_resumable", "claim_resumable", "election_resumable"), ResumedRecipe),
     )

@@ -11,7 +11,7 @@ from redis.backoff import NoBackoff
 from redis.exceptions import AuthenticationError, LockNotOwnedError
 from redis.retry import Retry
 
-from tests.system.holders.programs.lease import CALL_S, RENEW_S, Lease, Refused, TryAgain, main
+from tests.system.holders.programs.lease import Lease, Refused, TryAgain, main
 
 USABLE = 0.99
 """The share of the TTL that is left after a margin for clock drift."""
@@ -34,36 +34,45 @@ def errors():
 
 
 class RedisLock(Lease):
-    def __init__(self, options):
-        super().__init__(options)
-        url, key = os.environ["HOLDFAST_RESP_URL"], os.environ["HOLDFAST_API_KEY"]
-        self._client = redis.from_url(url, password=key, socket_timeout=CALL_S, retry=Retry(NoBackoff(), 0))
-        self._lock = self._client.lock(options.name, timeout=options.ttl, thread_local=False)
+    def __init__(self, options, routers, *times):
+        super().__init__(options, routers, *times)
+        self._locks = {router: self._lock_at(router) for router in routers}
+
+    def _lock_at(self, router):
+        key, retry = os.environ["HOLDFAST_API_KEY"], Retry(NoBackoff(), 0)
+        client = redis.from_url(f"redis://{router}", password=key, socket_timeout=self.call_s, retry=retry)
+        return client.lock(self.options.name, timeout=self.options.ttl, thread_local=False)
+
+    def _lock(self):
+        lock = self._locks[self.router]
+        lock.local.token = self.request_id  # The lock may have come from another router, and a release clears this.
+        return lock
 
     def acquire(self):
         with errors():
-            if not self._lock.acquire(blocking_timeout=self.options.wait, token=self.request_id):
+            if not self._lock().acquire(blocking_timeout=self.options.wait, token=self.request_id):
                 raise Refused("lock-timeout", True)
             # The caller does not know when the last attempt was sent, so it sets the TTL again.
             self._set_ttl()
-            self.token = self._client.execute_command("HOLDFAST.TOKEN", self.options.name, self.request_id)
+            self.token = self._lock().redis.execute_command("HOLDFAST.TOKEN", self.options.name, self.request_id)
 
     def _set_ttl(self):
         sent_at = time.monotonic()
-        self._lock.reacquire()
+        self._lock().reacquire()
         self.extend(sent_at + USABLE * self.options.ttl)
+        self._renewed_at = sent_at
 
     def keep(self):
-        if not self.is_over.wait(RENEW_S):
+        self.await_renewal(self._renewed_at)
+        if not self.is_over.is_set():
             with errors():
                 self._set_ttl()
 
     def release(self):
         self.is_over.set()
-        self._lock.local.token = self.request_id  # An earlier attempt may have cleared it.
         with errors():
-            self._lock.release()
+            self._lock().release()
 
 
 if __name__ == "__main__":
-    main({"lock": RedisLock})
+    main("HOLDFAST_RESP_URL", {"lock": RedisLock})
