@@ -61,7 +61,7 @@ COMPILED_IF_ASKED := $(if $(COMPILE),$(COMPILED))
 	@HOLDFAST_COMPILE=1 HOLDFAST_PURE_PYTHON= $(BIN)/pip install --quiet --disable-pip-version-check --no-deps --target .venv/compiled-packages . || { echo "Compiling needs a C compiler and Python's headers (Debian: apt install gcc python3-dev). To run the source files instead, add COMPILE=0."; exit 1; }
 	@mv .venv/compiling $@  # keeps the start time, so that edits during the build trigger another
 
-.PHONY: help install compiled up test browser optional holders redis-suites digests soak monitoring stores slow elsewhere check fmt docs measure bench load load-soak compare sim mutants fuzz api coverage proto clean failover chaos extent recipes
+.PHONY: help install compiled up test browser optional holders redis-suites digests soak monitoring stores slow elsewhere check fmt docs measure bench load load-soak compare sim mutants fuzz api coverage proto clean failover chaos zones extent recipes
 help:  ## List the targets
 	@grep -E '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:[^#]*## /\t/' | expand -t 12
 
@@ -160,7 +160,10 @@ failover: .venv/installed $(BUILD)  ## Kill, pause and restart nodes under load,
 
 MINUTES ?= 10
 chaos: .venv/installed $(BUILD)  ## Inject process, network, disk and clock faults under load and check the guarantees (default: MINUTES=10)
-	$(COMPILED) $(BIN)/python -m tests.chaos --minutes $(MINUTES) $(if $(SEED),--seed $(SEED))
+	$(COMPILED) $(BIN)/python -m tests.chaos --minutes $(MINUTES) $(if $(SEED),--seed $(SEED)) $(CHAOS)
+
+zones: .venv/installed  ## Cut each link and zone, restart all servers, and check that no holder loses its lock (example: ZONES='--round-trip-ms 200')
+	$(BIN)/python -m tests.chaos.zones $(ZONES)
 
 mutants: .venv/installed  ## Inject each seeded bug and report which test catches it, resuming an interrupted run
 	$(BIN)/python -m tests.mutants

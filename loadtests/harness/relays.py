@@ -75,6 +75,11 @@ class Relays:
         """Return a new HOST:PORT that leads to the server which listens at ``address`` on the host."""
         return self._call("expose", host, address)
 
+    def add_port(self, host: int) -> tuple[str, str]:
+        """Return the addresses on which one more server of the host must listen, and at which it is reached."""
+        address = free_address()
+        return address, self.expose(host, address)
+
     def listen(self, host: int) -> str:
         """Return the HOST:PORT on which the host's first server must listen."""
         return self._listen[host]

@@ -1,4 +1,4 @@
-"""A cluster in three zones, each with a node, a router and a host for clients, which are connected by relays."""
+"""A cluster in three zones, each with a node and a router, which are connected by relays."""
 
 from __future__ import annotations
 
@@ -21,13 +21,12 @@ ZONES: Final = "abc"
 NODE_HOSTS: Final = {"a": 1, "b": 2, "c": 3}
 """The host of each zone's node, which is also the node's number."""
 ROUTER_HOSTS: Final = {"a": 4, "b": 5, "c": 6}
-CLIENT_HOSTS: Final = {"a": 7, "b": 8, "c": 9}
 INTERFACES: Final = {"sdk": "--listen", "http": "--http", "grpc": "--grpc", "resp": "--resp"}
 START_S: Final = 90.0
 
 
-def hosts_in(zone: str) -> tuple[int, int, int]:
-    return NODE_HOSTS[zone], ROUTER_HOSTS[zone], CLIENT_HOSTS[zone]
+def hosts_in(zone: str) -> tuple[int, int]:
+    return NODE_HOSTS[zone], ROUTER_HOSTS[zone]
 
 
 def separate_zones(relays: Relays, round_trip_ms: float, megabits: float = 0, jitter: float = 0) -> None:
@@ -88,8 +87,8 @@ class ZonedCluster:
 
     def assign_address(self, zone: str) -> list[str]:
         """Give a node a new address, and return the arguments with which it must start."""
-        host, listen = NODE_HOSTS[zone], free_address()
-        self.node_addresses[zone] = self.relays.expose(host, listen)
+        host = NODE_HOSTS[zone]
+        listen, self.node_addresses[zone] = self.relays.add_port(host)
         places = ["--listen", listen, "--advertise", self.node_addresses[zone], "--ready", self.ready_addresses[zone]]
         return ["holdfast_shard", "node", "--data", str(self.directory / f"node-{host}"), "--zone", zone, *places]
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+import math
 import secrets
 import shutil
 import signal
@@ -17,6 +18,7 @@ from rich.progress import BarColumn, Progress, TaskID, TextColumn, TimeRemaining
 from .events import now
 from .faults import FAULTS
 from .keep import keep
+from .keeping import add_network_options
 from .nemesis import Nemesis
 from .run import Plan, make
 from .summary import summary
@@ -33,7 +35,9 @@ def main() -> int:
     parser.add_argument("--faults", nargs="+", choices=names, default=names, metavar="NAME", help="only these faults")
     parser.add_argument("--out", type=Path, help="a new folder for all that is kept; else one in the temporary folder")
     parser.add_argument("--keep", action="store_true", help="keep the folder also when nothing is wrong")
-    parser.add_argument("--proxies", action="store_true", help="links through a proxy, as where there is no root")
+    parser.add_argument("--proxies", action="store_true", help="links through relays, as where there is no root")
+    parser.add_argument("--spaced", type=int, help="number of faults that come one at a time (default: one per minute)")
+    add_network_options(parser, round_trip_ms=0, megabits=0)
     options = parser.parse_args()
     # Turn SIGTERM into SystemExit, so that the network namespaces are removed.
     signal.signal(signal.SIGTERM, lambda number, frame: sys.exit(128 + number))
@@ -47,6 +51,9 @@ def main() -> int:
         options.proxies,
         agents=options.agents,
         faults=tuple(fault for fault in FAULTS if fault.name in options.faults),
+        spaced=math.ceil(options.minutes) if options.spaced is None else options.spaced,
+        round_trip_ms=options.round_trip_ms,
+        megabits=options.megabits,
     )
     console = Console(stderr=True)
     console.print(f"seed {plan.seed}, {options.minutes:g} minutes, in {directory}")

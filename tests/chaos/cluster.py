@@ -50,6 +50,7 @@ class ChaosCluster(LocalCluster):
         self._clocks = clocks
         self._second: ServerProcess | None = None
         self._second_address = ""
+        self._second_fronts: dict[str, str] = {}
         self._hosts = {number: number for number in range(1, NODES + 1)}
         self._joining = 0
         """The host of the node that has joined last, or is joining."""
@@ -62,6 +63,13 @@ class ChaosCluster(LocalCluster):
     def urls(self) -> str:
         """One URL that lists all routers."""
         return ",".join([self.url, *([self._second_address] if self._second is not None else [])])
+
+    @property
+    def router_addresses(self) -> list[dict[str, str]]:
+        """The HOST:PORT of each interface of both routers, in a cluster with links."""
+        first = {"sdk": self.url, "http": self.http_url, "grpc": self.grpc_address, "resp": self.resp_address}
+        second = {"sdk": self._second_address, **self._second_fronts}
+        return [{interface: url.rpartition("//")[2] for interface, url in first.items()}, second]
 
     def start(self, timeout_s: float = 30.0) -> None:
         if self._clocks is not None:
@@ -144,7 +152,13 @@ class ChaosCluster(LocalCluster):
         listen = self.links.listen(SECOND_ROUTER) if self.links is not None else "127.0.0.1:0"
         prefix = self.links.prefix(SECOND_ROUTER) if self.links is not None else []
         arguments = ["holdfast_router", "--formation", str(self.formation), *self._join_option()]
-        arguments += [*self.router_arguments(), "--http", "", "--listen", listen]
+        if self.links is None:
+            arguments += ["--http", ""]
+        else:
+            for interface in ("http", "grpc", "resp"):
+                address, self._second_fronts[interface] = self.links.add_port(SECOND_ROUTER)
+                arguments += [f"--{interface}", address]
+        arguments += [*self.router_arguments(), "--listen", listen]
         log = self.directory / "logs" / "router-2.log"
         second = self._second = ServerProcess("router 2", arguments, log, self.guardian, prefix)
         second.start()

@@ -48,6 +48,8 @@ class Fault:
     lane: Lane
     weight: int
     need: Need | None = None
+    is_tolerated: bool = False
+    """Whether the fault alone leaves every holder a router that reaches a connected majority."""
 
     @property
     def name(self) -> str:
@@ -55,17 +57,17 @@ class Fault:
 
 
 FAILURES = (
-    Fault(process_faults.kill_node, Lane.NODES, 6),
+    Fault(process_faults.kill_node, Lane.NODES, 6, is_tolerated=True),
     Fault(process_faults.kill_majority, Lane.NODES, 1),
     Fault(process_faults.kill_all_nodes, Lane.NODES, 2),
-    Fault(process_faults.term_node, Lane.NODES, 2),
-    Fault(process_faults.stop_node, Lane.NODES, 5),
+    Fault(process_faults.term_node, Lane.NODES, 2, is_tolerated=True),
+    Fault(process_faults.stop_node, Lane.NODES, 5, is_tolerated=True),
     Fault(process_faults.stop_all_nodes, Lane.NODES, 1),
     Fault(process_faults.turn_wall_clock, Lane.NODES, 2, Need.CLOCKS),
-    Fault(link_faults.cut_node, Lane.NODES, 3),
-    Fault(link_faults.mute_node, Lane.NODES, 2),
-    Fault(link_faults.deafen_node, Lane.NODES, 2),
-    Fault(link_faults.cut_pair, Lane.NODES, 2),
+    Fault(link_faults.cut_node, Lane.NODES, 3, is_tolerated=True),
+    Fault(link_faults.mute_node, Lane.NODES, 2, is_tolerated=True),
+    Fault(link_faults.deafen_node, Lane.NODES, 2, is_tolerated=True),
+    Fault(link_faults.cut_pair, Lane.NODES, 2, is_tolerated=True),
     Fault(link_faults.cut_every_node, Lane.NODES, 1),
     Fault(link_faults.slow_node, Lane.NODES, 2),
     Fault(link_faults.lossy_node, Lane.NODES, 2),
@@ -73,11 +75,12 @@ FAILURES = (
     Fault(disk_faults.tear_journal, Lane.NODES, 2),
     Fault(disk_faults.flip_and_restore, Lane.NODES, 1),
     Fault(disk_faults.flip_and_replace, Lane.NODES, 1),
-    Fault(process_faults.kill_router, Lane.ROUTERS, 3),
-    Fault(process_faults.term_router, Lane.ROUTERS, 1),
-    Fault(process_faults.stop_router, Lane.ROUTERS, 2),
-    Fault(link_faults.cut_router_from_nodes, Lane.ROUTERS, 2),
-    Fault(link_faults.cut_clients_from_router, Lane.ROUTERS, 2),
+    Fault(process_faults.kill_router, Lane.ROUTERS, 3, is_tolerated=True),
+    Fault(process_faults.term_router, Lane.ROUTERS, 1, is_tolerated=True),
+    Fault(process_faults.stop_router, Lane.ROUTERS, 2, is_tolerated=True),
+    Fault(link_faults.cut_router_from_node, Lane.ROUTERS, 4, is_tolerated=True),
+    Fault(link_faults.cut_router_from_nodes, Lane.ROUTERS, 2, is_tolerated=True),
+    Fault(link_faults.cut_clients_from_router, Lane.ROUTERS, 2, is_tolerated=True),
     Fault(process_faults.kill_client, Lane.CLIENTS, 2),
     Fault(process_faults.stop_client, Lane.CLIENTS, 3),
     Fault(agent_faults.kill_agent, Lane.AGENTS, 3),

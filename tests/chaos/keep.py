@@ -23,6 +23,9 @@ def keep(plan: Plan, report: Report) -> None:
         "workers": plan.workers,
         "callers": plan.callers,
         "agents": plan.agents,
+        "spaced": plan.spaced,
+        "round_trip_ms": plan.round_trip_ms,
+        "megabits": plan.megabits,
         "faults": msgspec.to_builtins(report.spans),
     }
     (plan.directory / "faults.json").write_text(json.dumps(schedule, indent=1))

@@ -109,6 +109,14 @@ async def lossy_node(scene: Scene) -> None:
     await scene.ready()
 
 
+async def cut_router_from_node(scene: Scene) -> None:
+    """Cut the single link between a router and a node, which is usually a leader."""
+    router = scene.cluster.host_of(scene.router())
+    async with cut(scene, both_ways(router, await scene.node_host())):
+        with scene.silent_router():
+            await scene.pause(*CUT_S)
+
+
 async def cut_router_from_nodes(scene: Scene) -> None:
     """Cut the links between a router and some nodes, in one or both directions, while the nodes stay connected."""
     router = scene.cluster.host_of(scene.router())

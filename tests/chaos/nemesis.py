@@ -12,6 +12,7 @@ from .cluster import ChaosCluster
 from .events import now
 from .faults import Fault, Lane
 from .scene import Scene
+from .steady import OUTAGE_S, SPACING_S
 from .workers import Workers
 
 PAUSES_S = {
@@ -34,6 +35,9 @@ class Span(msgspec.Struct):
     ended: float = 0.0
     chose: str = ""
     trouble: str = ""
+    is_tolerated: bool = False
+    lasts_s: float = 0.0
+    """A lower bound of the time from the fault to its repair."""
 
 
 class Nemesis:
@@ -50,9 +54,18 @@ class Nemesis:
         self._enough = enough
         self.spans: list[Span] = []
 
-    async def run(self, until: float) -> None:
-        """Inject faults until ``until``, then wait for the active faults to end and be repaired."""
+    async def _run_spaced(self, count: int) -> None:
+        """Inject faults that guarantee 8 covers, one at a time. Each lasts long enough for a lease to expire."""
+        chance = random.Random(f"{self._seed}/spaced")
+        faults = [fault for fault in self._faults if fault.is_tolerated]
+        for number in range(count if faults else 0):
+            await asyncio.sleep(SPACING_S if number else 0)
+            await self._do(faults, chance, OUTAGE_S)
+
+    async def run(self, until: float, spaced: int) -> None:
+        """Inject ``spaced`` single faults, then overlapping ones until ``until``, and wait until all are repaired."""
         async with asyncio.TaskGroup() as lanes:
+            await self._run_spaced(spaced)
             for lane in Lane:
                 if any(fault.lane == lane for fault in self._faults):
                     lanes.create_task(self._run_lane(lane, until))
@@ -65,18 +78,18 @@ class Nemesis:
             await asyncio.sleep(min(pause_s, until - now()))
             if now() >= until or 0 < self._enough <= len(self.spans):
                 return
-            (fault,) = chance.choices(faults, [fault.weight for fault in faults])
-            await self._do(fault, chance)
+            await self._do(faults, chance)
 
-    async def _do(self, fault: Fault, chance: random.Random) -> None:
-        span = Span(fault.lane.value, fault.name, now())
+    async def _do(self, faults: Sequence[Fault], chance: random.Random, lasts_s: float = 0.0) -> None:
+        (fault,) = chance.choices(faults, [fault.weight for fault in faults])
+        span = Span(fault.lane.value, fault.name, now(), is_tolerated=fault.is_tolerated, lasts_s=lasts_s)
         self.spans.append(span)
 
         def say(what: str) -> None:
             span.chose = f"{span.chose}, {what}" if span.chose else what
 
         # Its own chance, so that what one fault uses up does not change what the next one is.
-        scene = Scene(self._cluster, self._workers, random.Random(chance.random()), say)
+        scene = Scene(self._cluster, self._workers, random.Random(chance.random()), say, lasts_s)
         try:
             await fault.act(scene)
         except Exception as error:

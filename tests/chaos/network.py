@@ -7,6 +7,7 @@ nftables rule drops packets at random.
 
 from __future__ import annotations
 
+import itertools
 import os
 import shutil
 import subprocess
@@ -38,6 +39,9 @@ class Links(Protocol):
 
     def reach(self, host: int) -> str:
         """Return the HOST:PORT at which other hosts reach the host's server."""
+
+    def add_port(self, host: int) -> tuple[str, str]:
+        """Return the addresses on which one more server of the host must listen, and at which it is reached."""
 
     def prefix(self, host: int) -> list[str]:
         """Return the prefix that makes a command line run on the host."""
@@ -82,6 +86,7 @@ class Network:
 
     def __init__(self, count: int) -> None:
         self._hosts = range(1, count + 1)
+        self._ports = itertools.count(PORT + 1)
 
     def make(self) -> None:
         self.unmake()
@@ -99,6 +104,10 @@ class Network:
 
     def reach(self, host: int) -> str:
         return self.listen(host)
+
+    def add_port(self, host: int) -> tuple[str, str]:
+        address = f"{self.address(host)}:{next(self._ports)}"
+        return address, address
 
     def prefix(self, host: int) -> list[str]:
         return [] if host == HUB else ["ip", "netns", "exec", _space(host)]

@@ -83,6 +83,7 @@ async def term_router(scene: Scene) -> None:
     router.signal(signal.SIGTERM)
     while router.running():
         await asyncio.sleep(0.01)
+    await asyncio.sleep(scene.lasts_s)
     await asyncio.to_thread(scene.cluster.restart_one, router)
 
 

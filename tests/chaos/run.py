@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import errno
+import itertools
 import os
+import random
 import signal
 from collections.abc import Callable
 from contextlib import ExitStack
@@ -24,16 +26,20 @@ from .events import EventFile, now, read_events
 from .faults import FAULTS, Fault, Lane, Need, missing_needs
 from .history import History
 from .judge import violations
+from .keeping import Keeping, check_keeping
 from .nemesis import Nemesis, Span
 from .network import Network
 from .recipes import JOB, ORDERS
 from .recorder import Recorder, Wish
 from .scene import READY_S
 from .sets import Set, SetStore
+from .starvation import Starvation
+from .steady import SteadyHolders
 from .workers import Workers
 from .workload import CAPACITY, HOME, LISTENED, NAMES
 
 HOSTS: Final = max(NODE_HOSTS)
+JITTER: Final = 0.05
 FINISH_S: Final = 45.0
 """The time after the faults within which every pending call must return. It covers the longest wait and a lease
 expiry."""
@@ -55,12 +61,18 @@ class Plan:
     workers: int = 4
     callers: int = 4
     proxies: bool = False
-    """Whether to route links through a proxy even if network namespaces are available."""
+    """Whether to route links through relays even if network namespaces are available and sufficient."""
     enough: int = 0
     """The number of faults after which the run ends early, with shorter pauses between them; 0 for no limit."""
     agents: int = 2
     """The number of agents. Each serves two additional client processes, which use ``holdfast.sync``."""
     faults: tuple[Fault, ...] = FAULTS
+    spaced: int = 0
+    """The number of faults at the start that come one at a time, so that guarantee 8 covers them."""
+    round_trip_ms: float = 0.0
+    """The longest round trip between two hosts. Each link gets at least half of it."""
+    megabits: float = 0.0
+    """The bandwidth of each link in Mbit/s, or 0 for no limit."""
 
 
 @dataclass(slots=True)
@@ -81,6 +93,7 @@ class Report:
     local: int = 0
     """The number of grants that the agents made locally, without a request to the service."""
     coverage: Coverage = field(default_factory=Coverage)
+    keeping: Keeping = field(default_factory=Keeping)
 
     def gaps_s(self, lane: str) -> list[float]:
         """Return the longest time without a grant for each fault in the lane."""
@@ -90,11 +103,14 @@ class Report:
 def make(plan: Plan, progress: Callable[[Nemesis], None]) -> Report:
     """Execute the plan, writing its files to ``plan.directory`` and calling ``progress`` periodically."""
     missing = missing_needs()
-    links = Relays(HOSTS) if plan.proxies or Need.NETWORK in missing else Network(HOSTS)
+    needs_relays = plan.proxies or plan.round_trip_ms or plan.megabits or Need.NETWORK in missing
+    links = Relays(HOSTS) if needs_relays else Network(HOSTS)
     clients = plan.directory / "clients"
     clients.mkdir(parents=True)
     cluster = ChaosCluster(plan.directory / "cluster", links=links, routers=2, clocks=libfaketime())
     with cluster, ExitStack() as running:
+        if isinstance(links, Relays):
+            _shape(links, plan)
         agents = [running.enter_context(Agent(number, cluster)) for number in range(1, plan.agents + 1)]
         fronts = {
             "HOLDFAST_HTTP_URL": cluster.http_url,
@@ -107,17 +123,37 @@ def make(plan: Plan, progress: Callable[[Nemesis], None]) -> Report:
         SetStore(workers.store).close()
         faults = [fault for fault in plan.faults if fault.need not in missing and (agents or fault.lane != Lane.AGENTS)]
         nemesis = Nemesis(cluster, workers, faults, plan.seed, plan.enough)
-        report = asyncio.run(_Run(plan, cluster, workers, nemesis).go(progress))
+        agent_urls = [agent.url for agent in agents]
+        steady = SteadyHolders(clients, cluster.guardian, cluster.api_key, cluster.router_addresses, agent_urls)
+        running.enter_context(steady)
+        starvation = running.enter_context(Starvation(plan.directory, ignored=lambda: workers.running))
+        report = asyncio.run(_Run(plan, cluster, workers, nemesis, steady, starvation).go(progress))
     report.missing = missing
     return report
 
 
+def _shape(relays: Relays, plan: Plan) -> None:
+    chance = random.Random(f"{plan.seed}/distances")
+    for hosts in itertools.combinations(range(HOSTS + 1), 2):
+        relays.shape(*hosts, plan.round_trip_ms * chance.uniform(0.5, 1 - JITTER), plan.megabits, JITTER)
+
+
 class _Run:
-    def __init__(self, plan: Plan, cluster: ChaosCluster, workers: Workers, nemesis: Nemesis) -> None:
+    def __init__(
+        self,
+        plan: Plan,
+        cluster: ChaosCluster,
+        workers: Workers,
+        nemesis: Nemesis,
+        steady: SteadyHolders,
+        starvation: Starvation,
+    ) -> None:
         self._plan = plan
         self._cluster = cluster
         self._workers = workers
         self._nemesis = nemesis
+        self._steady = steady
+        self._starvation = starvation
         self._report = Report(now())
 
     async def go(self, progress: Callable[[Nemesis], None]) -> Report:
@@ -126,7 +162,7 @@ class _Run:
         report.began = now()
         telling = asyncio.create_task(self._tell(progress))
         try:
-            await self._nemesis.run(report.began + self._plan.seconds)
+            await self._nemesis.run(report.began + self._plan.seconds, self._plan.spaced)
         except ExceptionGroup:
             pass  # told below, with what it was done to
         report.ended = now()
@@ -135,6 +171,9 @@ class _Run:
         for span in report.spans:
             if span.trouble:
                 self._broken(f"{span.fault} ({span.chose}) at {span.began:.6f} did not end well", span.trouble)
+        holds = await asyncio.to_thread(self._steady.finish)
+        report.keeping = check_keeping(holds, report.spans, self._starvation.periods)
+        report.violations += report.keeping.violations
         await self._come_to_an_end()
         self._judge()
         return report

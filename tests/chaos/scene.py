@@ -37,6 +37,8 @@ class Scene:
     workers: Workers
     chance: random.Random
     say: Callable[[str], None]
+    lasts_s: float = 0.0
+    """The minimum length of a pause, and therefore of the fault."""
 
     @property
     def links(self) -> Links:
@@ -92,7 +94,7 @@ class Scene:
         return slot
 
     async def pause(self, least_s: float, most_s: float) -> None:
-        await asyncio.sleep(self.chance.uniform(least_s, most_s))
+        await asyncio.sleep(max(self.chance.uniform(least_s, most_s), self.lasts_s))
 
     async def ready(self, *, all_nodes: bool = True) -> None:
         await asyncio.to_thread(self.cluster.ready, READY_S, all_nodes=all_nodes)

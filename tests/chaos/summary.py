@@ -23,6 +23,7 @@ def summary(report: Report) -> str:
         lines.append(f"{op:<12}" + "".join(f"{outcomes[outcome]:>10}" for outcome in Outcome))
     lines.append("not ok: " + (", ".join(f"{what} {n}" for what, n in history.errors().most_common()) or "none"))
     lines += _faults(report)
+    lines.append(f"guarantee 8: {report.keeping}")
     for name, added in report.added.items():
         lines.append(f"{name} set: {added} additions acknowledged, {report.lost[name]} lost")
     for need, why in report.missing.items():

@@ -24,7 +24,9 @@ def _silent(nemesis: Nemesis) -> None:
 @pytest.mark.long
 @pytest.mark.timeout(300)
 def test_run_with_sixteen_faults_violates_no_guarantee(tmp_path: Path, request: pytest.FixtureRequest) -> None:
-    plan = Plan(SECONDS_MAX, SEED, tmp_path / "chaos", workers=3, callers=6, enough=FAULTS, agents=1, faults=FAILURES)
+    plan = Plan(
+        SECONDS_MAX, SEED, tmp_path / "chaos", workers=3, callers=6, enough=FAULTS, agents=1, faults=FAILURES, spaced=1
+    )
     report = make(plan, _silent)
     if report.violations:
         keep(plan, report)
@@ -39,6 +41,17 @@ def test_run_with_sixteen_faults_violates_no_guarantee(tmp_path: Path, request: 
     assert set(report.history.ways()) == {"hold", "resumable hold", "attach", "redis-py", *ways}
     assert report.by_agents > report.local > 0
     assert all(report.coverage.grants.values()), report.coverage
+    assert report.keeping.kept or report.keeping.starved, report.keeping
+
+
+@pytest.mark.long
+@pytest.mark.soak
+@pytest.mark.timeout(900)
+def test_run_on_distant_and_narrow_links_violates_no_guarantee(tmp_path: Path) -> None:
+    plan = Plan(180, SEED, tmp_path / "chaos", faults=FAILURES, spaced=5, round_trip_ms=200, megabits=20)
+    report = make(plan, _silent)
+    assert report.violations == []
+    assert report.keeping.kept > 0
 
 
 @pytest.mark.long

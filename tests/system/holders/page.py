@@ -4,9 +4,9 @@ it."""
 from __future__ import annotations
 
 from .matrix import combinations
-from .ways import WAYS
+from .ways import WAYS, Trait
 
-GUARANTEES = ("one holder", "tokens", "durable", "once", "order", "errors", "losses")
+GUARANTEES = ("one holder", "tokens", "durable", "once", "order", "errors", "losses", "kept")
 
 
 def scenario_counts() -> dict[str, list[int]]:
@@ -17,6 +17,8 @@ def scenario_counts() -> dict[str, list[int]]:
         shared = set.intersection(*({s for s, played in runs if played is way} for way in WAYS if way.row == row))
         numbers = range(1, len(GUARANTEES) + 1)
         counts[row] = [sum(number in scenario.guarantees for scenario in shared) for number in numbers]
+        if any(way.has(Trait.HANG_UP) for way in WAYS if way.row == row):
+            counts[row][GUARANTEES.index("kept")] = 0  # The guarantee excludes this mode.
     return counts
 
 

@@ -429,22 +429,22 @@ async def restart_router_under(case: Case, number: signal.Signals) -> None:
     await case.loses(holder, await case.stage.together(what, restart), "left" if number == signal.SIGTERM else "")
 
 
-@scenario(ttl_s=KEPT_TTL_S)
+@scenario(8, ttl_s=KEPT_TTL_S)
 async def proxy_ends_connection(case: Case) -> None:
     await keep_through(case, "the proxy closes all connections", case.stage.proxy.reset)
 
 
-@scenario(ttl_s=KEPT_TTL_S)
+@scenario(8, ttl_s=KEPT_TTL_S)
 async def router_killed(case: Case) -> None:
     await restart_router_under(case, signal.SIGKILL)
 
 
-@scenario(ttl_s=KEPT_TTL_S)
+@scenario(8, ttl_s=KEPT_TTL_S)
 async def router_stopped(case: Case) -> None:
     await restart_router_under(case, signal.SIGTERM)
 
 
-@scenario(ttl_s=KEPT_TTL_S)
+@scenario(8, ttl_s=KEPT_TTL_S)
 async def router_reloaded(case: Case) -> None:
     await keep_through(case, "the router gets SIGHUP", lambda: case.stage.cluster.router.signal(signal.SIGHUP))
 
@@ -465,7 +465,7 @@ async def agent_stopped(case: Case) -> None:
     await keep_through(case, "the agent is restarted", lambda: case.agent.restart(signal.SIGTERM), is_old=True)
 
 
-@scenario(ttl_s=KEPT_TTL_S)
+@scenario(8, ttl_s=KEPT_TTL_S)
 async def agent_reloaded(case: Case) -> None:
     await keep_through(case, "the agent is reloaded", case.agent.reload, is_old=True)
 
@@ -479,7 +479,7 @@ async def set_groups(case: Case, groups: int) -> None:
     assert cluster.settled, f"the cluster waits for {cluster.waiting}"
 
 
-@scenario(ttl_s=KEPT_TTL_S)
+@scenario(8, ttl_s=KEPT_TTL_S)
 async def slots_move(case: Case) -> None:
     """The name moves between two holders. Then groups are added, and the second holder keeps its lock."""
     await case.use_tenant_in(2)

@@ -32,6 +32,7 @@ def test_every_guarantee_is_checked_for_every_holder_type_that_offers_it() -> No
     ]
     assert unchecked == [
         ("`/v1/hold`, hang up to release", "once"),
+        ("`/v1/hold`, hang up to release", "kept"),
         ("HTTP and gRPC: claim", "once"),
         ("Redis protocol: redis-py", "once"),
         ("Redis protocol: redis-py", "order"),
