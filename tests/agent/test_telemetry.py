@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 import os
+import socket
 import ssl
 import subprocess
 import sys
@@ -15,6 +16,7 @@ from typing import Any
 from urllib.parse import urlsplit
 from urllib.request import urlopen
 
+import httpx
 import pytest
 from msgspec.structs import astuple
 from prometheus_client.parser import text_string_to_metric_families
@@ -233,3 +235,15 @@ def test_fatal_errors_are_logged(
     assert (first["event"], last["event"], done.returncode) == ("the server starts", "the server ends", code)
     assert told in last["why"]
     assert not path.exists()
+
+
+def test_agent_is_ready_once_it_has_reached_a_router(service: LocalCluster, tmp_path: Path) -> None:
+    with socket.socket() as router:
+        router.bind(("127.0.0.1", 0))
+        url = f"holdfast://127.0.0.1:{router.getsockname()[1]}"
+        with RunningAgent(service, tmp_path / "agent.sock", "--metrics", "127.0.0.1:0", HOLDFAST_URL=url) as agent:
+            probe = f"http://{address_of(agent)}/readyz"
+            refused = httpx.get(probe, timeout=20)
+            assert (refused.status_code, "cannot reach a router" in refused.text) == (503, True)
+            router.listen()
+            assert httpx.get(probe, timeout=20).status_code == 200

@@ -103,7 +103,7 @@ class AgentServer:
         self._acceptor = Acceptor(partial(Door, self), tls=None, on_failed=lambda address, why: None)
         self._limit = AddressLimit(CONNECTIONS_MAX, CONNECTIONS_PER_ADDRESS_MAX)
         self._failed_logins = FailedLogins(self._loop.time, WRONG_KEYS_BURST, WRONG_KEYS_EVERY_S)
-        self._routers = Routers(address, self.trust)
+        self.routers = Routers(address, self.trust)
         self._links: dict[str, KeyLink] = {}
         self._idle_timers: dict[str, asyncio.TimerHandle] = {}
         """The timers that close unused router connections, by API key."""
@@ -543,7 +543,7 @@ class AgentServer:
         door.hand_over(near)
         self._tunnels.add(near)
         try:
-            await self._routers.connect(far, hello.turn)
+            await self.routers.connect(far, hello.turn)
         except HoldfastError as error:
             door.refuse(0, error)
             return

@@ -183,7 +183,7 @@ class AgentTelemetry:
         self._tls = _guard(values) if self._address else None
         self._loaded = [each for each in (self._tls, server.trust) if each is not None]
         self._instruments = AgentMetrics(server, self._loaded).instruments
-        self._port = MetricsServer(self._instruments, self._tls)
+        self._port = MetricsServer(self._instruments, self._tls, server.routers.why_unreached)
         self._tasks: list[asyncio.Task[None]] = []
         self._otlp = otlp
         self._tracer: AgentTracer | None = None

@@ -123,6 +123,19 @@ class Routers:
         self._address = address
         self._tls = tls
         self._tunnels = count()
+        self._was_reached = False
+
+    async def why_unreached(self) -> str:
+        """Return why the URL and the CAs lead to no router, or an empty string from the first success on."""
+        if not self._was_reached:
+            ranks = list(range(len(self._address.hosts)))
+            try:
+                _, attempt = await race(ranks, partial(self._connect, 0), lambda late: late[1].close())
+            except Unavailable as error:
+                return str(error)
+            attempt.close()
+            self._was_reached = True
+        return ""
 
     async def connect(self, end: End, turn: int = 0) -> None:
         """Connect ``end`` to a router. Raise :class:`Unavailable` if no router is reachable.

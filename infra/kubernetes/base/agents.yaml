@@ -23,6 +23,11 @@ spec:
           args: ["agent", "--config", "/etc/holdfast/holdfast.toml"]
           ports:
             - {name: metrics, containerPort: 7003}
+          # Ready means that the agent has reached a router. An update with a wrong URL or CA stops at the first machine.
+          readinessProbe:
+            httpGet: {path: /readyz, port: metrics}
+            periodSeconds: 5
+            timeoutSeconds: 5
           resources:
             requests: {cpu: 100m, memory: 128Mi}
             limits: {memory: 512Mi}
@@ -38,7 +43,7 @@ spec:
             - {name: socket, mountPath: /run/holdfast}
       volumes:
         - name: settings
-          configMap: {name: holdfast-settings}
+          configMap: {name: holdfast-agent-settings}
         - name: authority
           configMap: {name: holdfast-authority}
         - name: socket

@@ -9,10 +9,13 @@ resources:
   - network.yaml
   - monitoring.yaml
   - ../../monitoring
-configMapGenerator:
-  - name: holdfast-settings
-    files:
-      - holdfast.toml
+configMapGenerator: # one for each role, because a change restarts all pods that use it
+  - name: holdfast-node-settings
+    files: [holdfast.toml=node.toml]
+  - name: holdfast-router-settings
+    files: [holdfast.toml=router.toml]
+  - name: holdfast-agent-settings
+    files: [holdfast.toml=agent.toml]
 images:
   - name: holdfast
     newTag: latest

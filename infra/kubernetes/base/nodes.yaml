@@ -76,7 +76,7 @@ spec:
             - {name: nodes, containerPort: 7001}
             - {name: metrics, containerPort: 7002}
             - {name: ready, containerPort: 7004}
-          # Ready means caught up in every group. An update or a drain waits for that before it stops the next node.
+          # Ready means caught up and reached by the routers. An update or a drain then stops the next node.
           readinessProbe:
             tcpSocket: {port: ready}
             periodSeconds: 5
@@ -92,7 +92,7 @@ spec:
             - {name: join, mountPath: /join}
       volumes:
         - name: settings
-          configMap: {name: holdfast-settings}
+          configMap: {name: holdfast-node-settings}
         - name: tls
           secret: {secretName: holdfast-node-tls, defaultMode: 0440}
         - name: join

@@ -70,7 +70,7 @@ spec:
             - {name: tls, mountPath: /tls}
       volumes:
         - name: settings
-          configMap: {name: holdfast-settings}
+          configMap: {name: holdfast-router-settings}
         - name: formation
           secret: {secretName: holdfast-formation, defaultMode: 0440}
         - name: tls

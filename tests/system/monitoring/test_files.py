@@ -8,6 +8,7 @@ import os
 import re
 import shutil
 import subprocess
+import tomllib
 from pathlib import Path
 from typing import Any
 
@@ -49,6 +50,17 @@ def test_kubernetes_manifests_are_valid_and_include_monitoring(folder: str, tmp_
         ports = {port["name"] for port in pod["spec"]["containers"][0]["ports"]}
         assert monitor["spec"]["podMetricsEndpoints"][0]["port"] in ports
     assert built.count("--otlp-endpoint") == (3 if folder == "examples/tracing" else 0)
+
+
+@needs("kustomize")
+def test_each_kubernetes_workload_has_a_readiness_probe_and_only_its_own_settings() -> None:
+    built = output_of("kustomize", "build", INFRA / "kubernetes" / "base")
+    maps = of_kind(built, "ConfigMap")
+    for name, workload in of_kind(built, "StatefulSet", "Deployment", "DaemonSet").items():
+        pod = workload["spec"]["template"]["spec"]
+        settings = next(maps[each["configMap"]["name"]] for each in pod["volumes"] if each["name"] == "settings")
+        assert tomllib.loads(settings["data"]["holdfast.toml"]).keys() == {name.removeprefix("holdfast-")}
+        assert "readinessProbe" in pod["containers"][0]
 
 
 @needs("docker-compose")
