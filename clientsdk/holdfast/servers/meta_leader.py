@@ -59,7 +59,7 @@ class MetaLeader:
 
     async def record(self) -> MetaRecord:
         """Return the leader's cluster record."""
-        with closing(await self._find()) as link:
+        with closing(await self._find(wants_record=True)) as link:
             return decode_meta(link.bodies[Msg.META])
 
     async def apply(self, *changes: Change) -> list[Changed]:
@@ -79,10 +79,11 @@ class MetaLeader:
                     self._troubles = {link.connection.peer: error}
             await asyncio.sleep(PAUSE_S)
 
-    async def _find(self) -> Visit:
+    async def _find(self, *, wants_record: bool = False) -> Visit:
         while True:
             resolved = await asyncio.gather(*map(self._resolve, list(self._addresses)))
-            links = await asyncio.gather(*map(self._try, dict.fromkeys(chain.from_iterable(resolved))))
+            addresses = dict.fromkeys(chain.from_iterable(resolved))
+            links = await asyncio.gather(*(self._try(address, wants_record) for address in addresses))
             leaders = [link for link in links if link is not None]
             if leaders:
                 for link in leaders[1:]:
@@ -100,25 +101,26 @@ class MetaLeader:
         self._troubles.update(errors)
         return found
 
-    async def _try(self, address: str) -> Visit | None:
+    async def _try(self, address: str, wants_record: bool) -> Visit | None:
         """Return a connection to the node at this address if it is the leader. Otherwise, record the reason."""
         try:
             async with asyncio.timeout(ATTEMPT_S):
-                link = await self._connect(address)
-                try:
-                    await self._greet(link)
-                except BaseException:
-                    link.close()
-                    raise
+                link = await self._connect(address, wants_record)
+            link.connection.watch()  # A large record may take long, so only silence ends the wait for it.
+            try:
+                await self._greet(link)
+            except BaseException:
+                link.close()
+                raise
         except FAILURES as error:
             self._troubles[address] = error
             return None
         return link
 
-    async def _connect(self, address: str) -> Visit:
+    async def _connect(self, address: str, wants_record: bool) -> Visit:
         if self._tls is None and not self._plaintext and not is_loopback(split_address(address)[0]):
             raise Forbidden("an address of another machine needs TLS or --plaintext")
-        return await visit(self._formation, address, self._tls)
+        return await visit(self._formation, address, self._tls, wants_record=wants_record)
 
     async def _greet(self, link: Visit) -> None:
         """Learn the addresses of the other nodes. Raise :class:`Unavailable` unless the node leads."""

@@ -13,6 +13,7 @@ from holdfast.protocol.messages import Hello, Msg, Role, Welcome, decode_refusal
 from holdfast.protocol.stream import Connection
 from holdfast.protocol.tls import Certificates, LinkTls
 
+from .address_book import VERSION_MAX
 from .formation import FormationFile
 from .links import open_link
 
@@ -62,18 +63,26 @@ class Visit:
         self.connection.abort()
 
 
-def visitor_hello(formation: FormationFile) -> bytes:
-    """Return the body of the HELLO of a server that acts as a router for a moment."""
-    return encode(Hello(PROTOCOL_VERSION, Role.ROUTER, formation.secret, formation.cluster, levels=KNOWN))
+def visitor_hello(formation: FormationFile, *, wants_record: bool = False) -> bytes:
+    """Return the body of the HELLO of a server that acts as a router for a moment.
+
+    Without ``wants_record``, the node may omit META, which has megabytes in a cluster with many tenants.
+    """
+    known = -1 if wants_record else VERSION_MAX
+    return encode(
+        Hello(PROTOCOL_VERSION, Role.ROUTER, formation.secret, formation.cluster, levels=KNOWN, meta_version=known)
+    )
 
 
-async def visit(formation: FormationFile, address: str, tls: Certificates | None) -> Visit:
+async def visit(
+    formation: FormationFile, address: str, tls: Certificates | None, *, wants_record: bool = False
+) -> Visit:
     """Connect to a node and wait for its WELCOME. The caller sets the deadline and closes the connection."""
     likeliest_first = [node.node for node in sorted(formation.nodes, key=lambda node: node.address != address)]
     opened = Visit()
     await opened.open(address, tls.toward_any_node(formation.cluster, likeliest_first) if tls else None)
     try:
-        opened.connection.send(Msg.HELLO, 0, 0, visitor_hello(formation))
+        opened.connection.send(Msg.HELLO, 0, 0, visitor_hello(formation, wants_record=wants_record))
         await opened.receive(Msg.WELCOME)
     except BaseException:
         opened.close()

@@ -35,8 +35,16 @@ ROUND_S: Final = 1.0
 """The time between two regular rounds."""
 QUICK_S: Final = 0.02
 """The time from progress in a membership change to an extra round. It doubles with each round without progress."""
-RESPONSE_S: Final = 0.5
+RESPONSE_S: Final = 1.0
 """The longest time for which a round waits for reports."""
+PAUSE_S: Final = 0.5
+"""The shortest time before a regular round, from the end of the previous one or from the controller's start."""
+TRANSFER_ROUND_TRIPS: Final = 4
+"""The round trips that a transfer takes. A survey during a transfer would miscount the groups of both nodes."""
+CONNECT_S: Final = 3.0
+"""The longest time for which the first round waits for connections. A node without one would count as down."""
+EXPORT_S: Final = 60.0
+"""The time limit for a message with the export of a move, which may have 1 MiB, while its connection stays open."""
 REPORT_KEPT_S: Final = 2.5
 """The age up to which a report is used. A slow node may respond to every survey too late for its round."""
 
@@ -64,6 +72,11 @@ class Controller:
         self._links: dict[int, Connection] = {}
         self._reports: dict[int, tuple[float, NodeReport]] = {}
         """The last report of each node, with the time of its arrival."""
+        self._welcomed: set[int] = set()
+        """The nodes that have accepted a connection of this controller, whatever their release."""
+        self._round_trips_s: dict[int, float] = {}
+        """The shortest time in which each connected node has responded to a survey."""
+        self._started_at = self._surveyed_at = 0.0
         self._round = 0
         self._is_regular = True
         """Whether the open round is a regular one. Only those move leaders for balance."""
@@ -77,7 +90,7 @@ class Controller:
         self._balance = Steps()
         """The leadership transfers of the last regular round."""
         self._mover: SlotMover | None = None
-        self._replies: dict[int, asyncio.Future[MoveReply]] = {}
+        self._replies: dict[int, tuple[Connection, asyncio.Future[MoveReply | None]]] = {}
         """The mover's open requests, by number."""
         self._request = 0
         self._is_placed = False
@@ -107,7 +120,8 @@ class Controller:
             self._stop()
         elif previous is None:
             self._mover = SlotMover(meta, ask=self._ask, propose=self._propose, on_rest=self._hurry, now=self._now)
-            self._regular_at = self._now() + RESPONSE_S  # The connections open meanwhile.
+            self._started_at = self._now()
+            self._regular_at = self._started_at + PAUSE_S
             self._schedule(ROUND_S)
         elif previous is not meta.layout:
             _log_groups(previous, meta.layout)
@@ -135,12 +149,13 @@ class Controller:
             self._timer.cancel()
             self._mover.close()
             self._timer, self._mover, self.view, self._balance = None, None, None, Steps()
-            for memory in (self._links, self._reports, self._awaited, self._late):
+            for memory in (self._links, self._reports, self._awaited, self._late, self._welcomed, self._round_trips_s):
                 memory.clear()
 
     def linked(self, node: int, connection: Connection, welcome: Welcome) -> None:
         """Use a new connection, unless the node runs a release that has no controller."""
         self._links.pop(node, None)
+        self._welcomed.add(node)
         if welcome.levels[1] >= HARDENED:
             self._links[node] = connection
             connection.receivers[Msg.SURVEY] = partial(self._on_report, node, connection)
@@ -154,18 +169,19 @@ class Controller:
         if connection is None or connection.closed or connection.paused:
             return None
         number = self._request = self._request % 0xFFFFFFFF + 1
-        self._replies[number] = self._loop.create_future()
+        reply: asyncio.Future[MoveReply | None] = self._loop.create_future()
+        self._replies[number] = connection, reply
         connection.send(Msg.MOVE, 0, number, encode(request))
         try:
-            async with asyncio.timeout(REPORT_KEPT_S):
-                return await self._replies[number]
+            async with asyncio.timeout(EXPORT_S if request.step or request.wants_export else REPORT_KEPT_S):
+                return await reply
         except TimeoutError:
             return None
         finally:
             del self._replies[number]
 
     def _on_move_reply(self, _group: int, request: int, body: bytes) -> None:
-        reply = self._replies.get(request)
+        _, reply = self._replies.get(request, (None, None))
         if reply is not None and not reply.done():
             reply.set_result(decode_move_reply(body))
 
@@ -181,23 +197,44 @@ class Controller:
 
     def _survey(self, *, is_regular: bool) -> None:
         now = self._now()
+        if self._is_connecting(now):
+            self._after(QUICK_S, partial(self._survey, is_regular=is_regular))
+            return
+        self._surveyed_at = now
         self._round = self._round % 0xFFFFFFFF + 1
         self._is_regular = is_regular
         if is_regular:
             self._regular_at = now + ROUND_S
-        for node in [node for node, connection in self._links.items() if connection.closed]:
-            del self._links[node]
-            self._reports.pop(node, None)
+        self._drop_closed_links()
         self._reports[self._node] = now, self._local.report()
         self._awaited = set(self._links) if is_regular else self._links.keys() - self._late
         self._send(Msg.SURVEY, lambda _: b"")
         self._after(RESPONSE_S if self._awaited else 0.0, self._decide)
+
+    def _is_connecting(self, now: float) -> bool:
+        """Return whether the first round should still wait for a connection to one of this node's peers."""
+        is_early = self.view is None and now - self._started_at < CONNECT_S
+        return is_early and not self._welcomed.issuperset(self._local.connected_at)
+
+    def _drop_closed_links(self) -> None:
+        for node in [node for node, connection in self._links.items() if connection.closed]:
+            for by_node in (self._links, self._reports, self._round_trips_s):
+                by_node.pop(node, None)
+        for connection, reply in self._replies.values():
+            if connection.closed and not reply.done():
+                reply.set_result(None)
+
+    @property
+    def _round_trip_s(self) -> float:
+        """The round trip to the farthest node."""
+        return max(self._round_trips_s.values(), default=0.0)
 
     def _on_report(self, node: int, connection: Connection, _group: int, request: int, body: bytes) -> None:
         if self._links.get(node) is not connection:
             return
         self._reports[node] = self._now(), decode_node_report(body)
         if request == self._round and node in self._awaited:
+            self._round_trips_s[node] = min(self._round_trips_s.get(node, RESPONSE_S), self._now() - self._surveyed_at)
             self._awaited.remove(node)
             self._late.discard(node)
             if not self._awaited:
@@ -214,7 +251,7 @@ class Controller:
         if meta.level >= HARDENED:
             plan.choose(is_placed=self._was_placed(meta.layout, reports), may_add=not mover.is_held)
         self._is_placed = meta.level >= HARDENED and not plan.waiting
-        slots_waiting = mover.review(plan.leaders, plan.move_statuses())
+        slots_waiting = mover.review(plan.leaders, plan.move_statuses(), self._round_trip_s)
         steps = self._choose_transfers(meta.layout, reports, plan.changing)
         steps = replace(
             steps,
@@ -239,10 +276,11 @@ class Controller:
     def _choose_transfers(self, layout: Layout, reports: Mapping[int, NodeReport], changing: Collection[int]) -> Steps:
         if not self._is_regular:
             return replace(self._balance, transfers=(), history=self._local.history())
-        self._regular_at = max(self._regular_at, self._now() + ROUND_S - RESPONSE_S)
         preferred = nodes_in(layout, layout.leader_zone)
         drained = range(layout.lock_groups + 1, len(layout.groups))
         self._balance = choose_steps(reports, self._local.history(), self._late, changing, preferred, drained)
+        transfer_s = min(TRANSFER_ROUND_TRIPS * self._round_trip_s, ROUND_S) if self._balance.transfers else 0.0
+        self._regular_at = max(self._regular_at, self._now() + PAUSE_S + transfer_s)
         return self._balance
 
     def _publish(

@@ -13,8 +13,11 @@ from contextlib import suppress
 from math import inf
 from typing import Final
 
+from msgspec.structs import replace
+
 from holdfast.protocol.cluster import Waiting
 from holdfast.protocol.frames import Kind, Options, encode
+from holdfast.protocol.limits import MOVE_PAUSE_MS_MAX
 from holdfast.protocol.messages import owners_of
 
 from ..machine import MetaMachine
@@ -33,6 +36,10 @@ UNREACHED_POLL_MAX_S: Final = 0.2
 """The longest time between two looks while the leader of the source or the target is not reached."""
 REPEAT_S: Final = 0.5
 """The time after which a step or record that has had no effect is sent again."""
+IMPORT_BYTES_PER_S: Final = 50_000
+"""The slowest rate at which a leader is assumed to replicate an import. It delays a repetition to that leader."""
+PAUSE_ROUND_TRIPS: Final = 4
+"""The round trips that are added to a pause: its commit, the commit of a release, the status and the export step."""
 REST_FACTOR: Final = 3
 """The time between two moves, as a multiple of the time that the last one took. Callers have the nodes meanwhile."""
 REST_MAX_S: Final = 0.25
@@ -73,6 +80,9 @@ class SlotMover:
         """The slots that could not move, each with the time of the attempt."""
         self._claims_seen: dict[tuple[int, int], float] = {}
         """The time at which each (group, finished move) was first seen to have old claims to end."""
+        self._round_trip_s = 0.0
+        self._export = 0, b""
+        """The number of a move, and its export."""
         self.held_until = -inf
         """The time until which no further move begins."""
 
@@ -92,9 +102,11 @@ class SlotMover:
         if self._task is not None:
             self._task.cancel()
 
-    def review(self, leaders: Mapping[int, int], statuses: Mapping[int, MoveStatus]) -> list[Waiting]:
+    def review(
+        self, leaders: Mapping[int, int], statuses: Mapping[int, MoveStatus], round_trip_s: float = 0.0
+    ) -> list[Waiting]:
         """Take the result of a survey, and start moving if that is possible. Return why the slots are not as wanted."""
-        self._leaders, self._statuses = leaders, dict(statuses)
+        self._leaders, self._statuses, self._round_trip_s = leaders, dict(statuses), round_trip_s
         if not self._meta.layout.wanted_groups:
             return []
         plan, move = self._plan(), self._meta.move
@@ -155,27 +167,40 @@ class SlotMover:
         before = self._meta.move
         self._propose(internal_request(Kind.MOVE, [Options(change=encode(record))]))
         with suppress(TimeoutError):
-            async with asyncio.timeout(REPEAT_S):
+            async with asyncio.timeout(REPEAT_S + self._round_trip_s):
                 while self._meta.move == before:
                     self._applied.clear()
                     await self._applied.wait()
 
     async def _carry_out(self, move: Move) -> MoveEnd:
         """Send the steps of the open move to its groups, and return the record that ends it."""
-        sent: Step | None = None
-        sent_at, delay_s = -inf, POLL_S
+        sent: tuple[Step, int | None] | None = None
+        repeat_at, delay_s = -inf, POLL_S
         logged: set[str] = set()
         while True:
-            source, target = await self._status_of(move.source), await self._status_of(move.target)
+            source, target = await asyncio.gather(self._status_of(move.source), self._status_of(move.target))
             self._note_progress(move, source, target, logged)
-            step = next_step(move, self._meta.layout, source, target)
+            step = self._next_step(move, source, target)
             if isinstance(step, MoveEnd):
                 return step
-            if step is not None and (step != sent or self._now() - sent_at >= REPEAT_S):
-                await (self._import(move) if step == "import" else self._ask(MoveRequest(move.source, encode(step))))
-                sent, sent_at, delay_s = step, self._now(), POLL_S
+            group = move.target if step == "import" else move.source
+            leader = self._leaders.get(group)
+            if step is not None and group in self._statuses and ((step, leader) != sent or self._now() >= repeat_at):
+                body = await self._export_of(move) if step == "import" else encode(step)
+                is_proposed = (await self._ask(MoveRequest(group, body))).status is not None
+                copy_s = len(body) // IMPORT_BYTES_PER_S if is_proposed else 0
+                sent, repeat_at, delay_s = (step, leader), self._now() + REPEAT_S + self._round_trip_s + copy_s, POLL_S
             await asyncio.sleep(delay_s)
             delay_s = min(1.5 * delay_s, POLL_MAX_S if source and target else UNREACHED_POLL_MAX_S)
+
+    def _next_step(self, move: Move, source: MoveStatus | None, target: MoveStatus | None) -> Step | None:
+        """Choose the next step so that the pause still lasts when the export step reaches a distant source."""
+        layout, round_trip_ms = self._meta.layout, int(1000 * self._round_trip_s)
+        pause_ms = min(layout.pause_ms + PAUSE_ROUND_TRIPS * round_trip_ms, MOVE_PAUSE_MS_MAX)
+        if source is not None:
+            # A step that followed the next status would arrive two round trips after this status was taken.
+            source = replace(source, pause_left_ms=source.pause_left_ms - 2 * round_trip_ms)
+        return next_step(move, replace(layout, pause_ms=pause_ms), source, target)
 
     def _note_progress(
         self, move: Move, source: MoveStatus | None, target: MoveStatus | None, logged: set[str]
@@ -196,11 +221,14 @@ class SlotMover:
                 logged.add(event)
                 _log(event, move, slots)
 
-    async def _import(self, move: Move) -> None:
-        if move.target in self._statuses:
+    async def _export_of(self, move: Move) -> bytes:
+        """Fetch the move's export once, and return it. Return no bytes if the source does not respond."""
+        if self._export[0] != move.number:
             reply = await self._ask(MoveRequest(move.source, wants_export=True))
-            if reply.status is not None and reply.status.last.move == move.number:
-                await self._ask(MoveRequest(move.target, reply.exported))
+            if reply.status is None or reply.status.last.move != move.number:
+                return b""
+            self._export = move.number, reply.exported
+        return self._export[1]
 
     async def _status_of(self, group: int) -> MoveStatus | None:
         return (await self._ask(MoveRequest(group))).status

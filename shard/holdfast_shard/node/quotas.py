@@ -12,6 +12,7 @@ import asyncio
 import logging
 from collections.abc import Callable, Iterable, Mapping
 from itertools import islice
+from typing import NamedTuple
 
 import msgspec
 
@@ -35,7 +36,9 @@ from .service import GroupService, Replica
 GATHER_S = 0.005
 """The time for which reports and quota shares are collected, so that several fit in one log entry."""
 RETRY_S = 1.0
-"""The time after which a report or quota share that has had no effect is sent again."""
+"""The time after which a report or quota share that has had no effect is first sent again."""
+RETRY_MAX_S = 8.0
+"""The limit up to which that time doubles. On a narrow link, repetitions would otherwise delay their own effect."""
 USES_PER_ENTRY_MAX = 2000
 SHARES_PER_ROUND_MAX = 4000
 """The most shares that the balancer examines for sending at once, and that the reports in one log entry can change.
@@ -43,6 +46,24 @@ A report can change the tenant's share in every group, and all tenants are repor
 SHARES_PER_REQUEST_MAX = 1000
 
 log = logging.getLogger("holdfast.node")
+
+
+class _Sent(NamedTuple):
+    content: object
+    at: float
+    retry_s: float
+
+
+def _start_attempt(attempts: dict[tuple[int, int], _Sent], key: tuple[int, int], content: object, now: float) -> bool:
+    """Record that ``content`` is sent now and return True, unless an earlier attempt may still take effect."""
+    last = attempts.get(key)
+    if last is None or last.content != content:
+        attempts[key] = _Sent(content, now, RETRY_S)
+    elif now - last.at >= last.retry_s:
+        attempts[key] = _Sent(content, now, min(2 * last.retry_s, RETRY_MAX_S))
+    else:
+        return False
+    return True
 
 
 class QuotaBalancer:
@@ -92,9 +113,9 @@ class QuotaBalancer:
         self._due_at = 0.0
         self._usages: dict[tuple[int, int], Usage] = {}
         """The newest usage report for each (group, tenant), kept until the meta state machine has applied it."""
-        self._proposed: dict[tuple[int, int], tuple[Usage, float]] = {}
-        self._carried: dict[tuple[int, int], tuple[int, float]] = {}
-        """The last share version sent for each (group, tenant), and the time at which it was sent."""
+        self._proposed: dict[tuple[int, int], _Sent] = {}
+        self._carried: dict[tuple[int, int], _Sent] = {}
+        """The last share version sent for each (group, tenant), with the leader to which it was sent."""
 
     def after_turn(self) -> None:
         """Start, stop or wake the balancer, according to the meta group's state after an engine turn."""
@@ -223,6 +244,9 @@ class QuotaBalancer:
             return
         for node, link in self._links.items():
             if node not in self._replica.voters and self._ids_told.get(node) != machine.version:
+                if link.paused:
+                    self._wake(RETRY_S)
+                    continue
                 self._ids_told[node] = machine.version
                 link.send(Msg.TENANT_IDS, 0, 0, encode(machine.tenancy.ids()))
 
@@ -241,8 +265,7 @@ class QuotaBalancer:
                 self._proposed.pop(key, None)
                 continue
             count += 1  # Reports that are on their way count too, because they may end up in the same entry.
-            if self._is_due(self._proposed.get(key), use, now):
-                self._proposed[key] = (use, now)
+            if _start_attempt(self._proposed, key, use, now):
                 by_group.setdefault(key[0], []).append(use)
         if by_group:
             reports = [Options(change=encode(Report(group, uses))) for group, uses in by_group.items()]
@@ -254,11 +277,11 @@ class QuotaBalancer:
         unreported: set[tuple[int, int]] = set()
         for group in quota_shares.groups:
             due: list[QuotaShare] = []
+            leader = self._node if self._leads_here(group) else self._leaders.get(group)
             for quota_share in islice(quota_shares.unreported(group), self._tenants_per_round()):
                 key = (group, quota_share.tenant)
                 unreported.add(key)
-                if self._is_due(self._carried.get(key), quota_share.version, now) and self._reaches(group):
-                    self._carried[key] = (quota_share.version, now)
+                if self._reaches(group) and _start_attempt(self._carried, key, (quota_share.version, leader), now):
                     due.append(quota_share)
             for at in range(0, len(due), SHARES_PER_REQUEST_MAX):
                 part = due[at : at + SHARES_PER_REQUEST_MAX]
@@ -270,16 +293,13 @@ class QuotaBalancer:
     def _tenants_per_round(self) -> int:
         return min(max(SHARES_PER_ROUND_MAX // len(self._machine.quota_shares.groups), 1), USES_PER_ENTRY_MAX)
 
-    @staticmethod
-    def _is_due(sent: tuple[object, float] | None, what: object, now: float) -> bool:
-        return sent is None or sent[0] != what or now - sent[1] >= RETRY_S
-
     def _leads_here(self, group: int) -> bool:
         service = self._services.get(group)
         return service is not None and service.leads
 
     def _reaches(self, group: int) -> bool:
-        return self._leads_here(group) or self._leaders.get(group, (0, 0))[1] in self._links
+        link = self._links.get(self._leaders.get(group, (0, 0))[1])
+        return self._leads_here(group) or (link is not None and not link.paused)
 
     def _send_to_leader(self, group: int, kind: Kind, options: Iterable[Options]) -> None:
         """Send operations to the group's leader. Ignore the response: the meta state machine will show the outcome."""

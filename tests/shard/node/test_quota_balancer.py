@@ -19,7 +19,7 @@ TENANTS, GROUPS = 100, 6
 class Leader:
     """The services of all groups. Each turn applies everything that was written since the last one."""
 
-    def __init__(self):
+    def __init__(self, now=time.monotonic):
         limits = Quotas(**dict.fromkeys(Quotas.__struct_fields__, 1200))
         self.shares = QuotaShares([1, 2], dict.fromkeys(range(1, TENANTS + 1), limits))
         self.shares.follow(set(range(3, GROUPS + 1)), set())
@@ -29,7 +29,7 @@ class Leader:
         self.balancer = quotas.QuotaBalancer(
             None, 1, self.machine, SimpleNamespace(ready=True), services, tls=None,
             members=SimpleNamespace(book=SimpleNamespace(current={})), on_input=bool, on_leading=bool, on_link=None,
-            now=time.monotonic,
+            now=now,
         )  # fmt: skip
 
     def take(self, group):
@@ -64,3 +64,15 @@ async def test_added_groups_get_their_shares_in_bounded_entries(monkeypatch):
     assert largest == 20
     assert all(shares.is_supplied(group) for group in shares.filling)
     assert min(shares.quota_share(TENANTS, group).held for group in shares.groups) >= 1200 // GROUPS // 4
+
+
+async def test_report_without_effect_is_repeated_at_growing_intervals():
+    second, sent_at = 0, []
+    leader = Leader(lambda: second)
+    leader.balancer.after_turn()
+    for second in range(24):
+        leader.balancer.report(Report(1, [Usage(1, leader.shares.quota_share(1, 1).version, (5, 0, 0), NOTHING)]))
+        leader.balancer._work()  # Its timers run on the real clock.
+        sent_at += [second] * len(leader.take(META_GROUP))
+    leader.balancer.close()
+    assert sent_at == [0, 1, 3, 7, 15, 23]

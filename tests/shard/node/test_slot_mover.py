@@ -51,7 +51,7 @@ class World:
         client = self.groups[2].client()
         for name in NAMES:
             client.mark(name, MarkKind.GATE, 9)
-        self.now = 0.0
+        self.now = self.round_trip_s = 0.0
         self.unreached = set()
         self.on_message = lambda deliver: deliver()
         self.mover = self.new_mover()
@@ -76,7 +76,8 @@ class World:
     def review(self):
         statuses = {number: each.machine.move_status() for number, each in self.groups.items()}
         reached = {number: status for number, status in statuses.items() if number not in self.unreached}
-        return {each.group: each.reason for each in self.mover.review(dict.fromkeys(reached, 1), reached)}
+        waiting = self.mover.review(dict.fromkeys(reached, 1), reached, self.round_trip_s)
+        return {each.group: each.reason for each in waiting}
 
     async def run(self):
         """Let the mover work until it rests. Return the reasons for which it then waits, by group."""
@@ -125,6 +126,22 @@ async def test_messages_may_be_lost_late_or_repeated(seed):
     world.on_message = unreliably
     assert await world.run() == {}
     world.check()
+
+
+async def test_pause_still_lasts_when_the_export_step_reaches_a_distant_source():
+    world, left_ms = World(), []
+    world.round_trip_s, source = 0.2, world.groups[2]
+
+    def after_two_round_trips(deliver):
+        if source.machine.move_status().paused:
+            source.pass_time(400)
+            left_ms.append(source.machine.move_status().pause_left_ms)
+        deliver()
+
+    source.client().acquire(min(NAMES, key=lambda name: slot_of(1, name)), ttl=60_000)
+    world.on_message = after_two_round_trips
+    await world.run()
+    assert min(left_ms) > 0
 
 
 async def test_pinned_slot_is_tried_once_a_minute():
