@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from math import inf
 
-from holdfast_shard.node import executor, planning
+from holdfast_shard.node import controller, eligibility, executor, planning
 from holdfast_shard.node.control_messages import History, Transfer
 from holdfast_shard.node.engine_loop import EngineLoop
 from holdfast_shard.node.executor import StepExecutor
@@ -12,6 +12,7 @@ from holdfast_shard.node.executor import StepExecutor
 from .mutant import Apply, Mutant, Promise, Selection, patch
 
 _PLANNING = Selection(("tests/shard/node/test_planning.py",))
+_READINESS = Selection(("tests/simulation/test_readiness.py",))
 
 
 def _simulated(test: str) -> Selection:
@@ -40,6 +41,14 @@ MUTANTS = (
     _mutant("a node leads as soon as it has connected", patch(planning, "CONNECTED_S", 0.0)),
     _mutant("a node leads before it has caught up", patch(planning, "has_caught_up", lambda *_: True)),
     _mutant("overload gathers all groups on one node", patch(planning._Plan, "is_overloaded", lambda *_: False)),
+    _mutant("a node without routers is ready", patch(eligibility, "why_unreached", lambda *_, **__: ""), _READINESS),
+    _mutant("a node without routers keeps its groups", patch(planning._Plan, "leave_unreached", lambda _: None)),
+    _mutant(
+        "a stopping node hands over to any node",
+        patch(eligibility.Eligibility, "peer_may_lead", lambda *_: True),
+        _READINESS,
+    ),
+    _mutant("the first survey misses distant nodes", patch(controller, "CONNECT_S", 0.0), _READINESS),
     _mutant("a group moves again at once", patch(planning, "MOVE_EVERY_S", 0.0)),
     _mutant(
         "a late transfer is executed",

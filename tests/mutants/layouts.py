@@ -66,6 +66,9 @@ MUTANTS = (
     _mutant("a newcomer with an old layout is promoted", patch(MembershipPlan, "knows_its_replica", lambda *_: True)),
     _mutant("a newcomer that may not vote is promoted", patch(MembershipPlan, "may_vote", lambda *_: True)),
     _mutant("a voter is removed before its replacement", patch(membership, "_has_surplus", lambda g, _: g.outgoing)),
+    _mutant(
+        "a majority needs a dead node's replacement", patch(MembershipPlan, "dead_outgoing", lambda *_: []), _PLACEMENT
+    ),
     _mutant("a group waits at an even size", patch(membership, "_needed_together", lambda _: 1)),
     _mutant("an unreachable voter is kept", patch(_Placement, "_replace_unreachable", lambda *_: None)),
     _mutant("a node joins without a valid token", patch(JoinTokens, "check", lambda *_: None), _JOINS),

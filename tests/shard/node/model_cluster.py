@@ -32,6 +32,8 @@ class ModelCluster:
         self.down = set()
         self.fresh = set()
         """The replacements of lost disks that have not recorded that they may vote."""
+        self.unreached = {}
+        """The nodes that lack routers, each with the reason that it reports."""
         self.zones = {}
         self.synced = dict.fromkeys(range(1, nodes + 1), self.layout)
         """The layout that each node has stored."""
@@ -62,6 +64,7 @@ class ModelCluster:
                 {peer: 100.0 for peer in up if peer != node},
                 layout_version=self.synced[node].version if node in self.synced else 0,
                 zone=self.zones.get(node, ""),
+                unreached=self.unreached.get(node, ""),
             )
             for node in up
         }
@@ -72,7 +75,10 @@ class ModelCluster:
         streaming = tuple(each for each in config.voters if leads and each != node and each not in self.down)
         learners = dict(group.learners) if leads else {}
         votes, keeps_vote = node in config.voters, node not in self.fresh
-        return ReplicaReport(number, 1, 9, 9, votes, leads, streaming, config.index, config, learners, None, keeps_vote)
+        obstacle = self.unreached.get(node, "")
+        return ReplicaReport(
+            number, 1, 9, 9, votes, leads, streaming, config.index, config, learners, None, keeps_vote, obstacle
+        )
 
     def _has_majority(self, voters):
         return 2 * len(set(voters) - self.down) > len(voters)

@@ -115,6 +115,39 @@ def test_dead_voter_is_removed_before_its_replacement_votes():
     assert cluster.layout.is_removed(1)
 
 
+@pytest.mark.parametrize("rounds", range(1, 12))
+def test_groups_keep_their_leaders_whenever_the_replacement_of_a_dead_node_dies(rounds):
+    cluster = three_nodes(groups=1)
+    cluster.down.add(3)
+    join(cluster, at="host-3:7001")
+    for _ in range(rounds):
+        cluster.step()
+    cluster.down.add(4)
+    cluster.run()
+    assert cluster.plan().leaders.keys() == {0, 1}
+    join(cluster, at="host-3:7001")
+    assert (cluster.run(), cluster.voters) == ({}, [(1, 2, 5)] * 2)
+
+
+def test_unreached_newcomer_stays_joining_and_replaces_only_a_dead_voter():
+    cluster = three_nodes(groups=1, joining=1)
+    cluster.unreached[4] = "is reached by 0 of 2 routers"
+    cluster.meta.make(RemoveNode(3))
+    assert (cluster.run(), cluster.voters) == ({0: "unreached", 1: "unreached"}, [THREE] * 2)
+    cluster.down.add(3)
+    assert (cluster.run(), cluster.voters) == ({0: "unreached"}, [(1, 2, 4)] * 2)
+    assert cluster.plan().waiting[0].detail.startswith("node 4 is joining, but is reached by 0 of 2 routers")
+    cluster.unreached.clear()
+    assert (cluster.run(), cluster.layout.node(4).state) == ({}, "active")
+
+
+def test_leaving_leader_hands_over_only_to_a_node_that_routers_reach():
+    cluster = three_nodes(joining=1)
+    cluster.unreached = dict.fromkeys([2, 3], "is reached by 0 of 2 routers")
+    cluster.meta.make(RemoveNode(1))
+    assert (cluster.run(), {group.leader for group in cluster.groups}) == ({}, {4})
+
+
 def test_two_dead_voters_of_five_are_replaced_one_after_the_other():
     cluster = ModelCluster(5, *[(1, 2, 3, 4, 5)] * 2)
     cluster.down.update([1, 2])

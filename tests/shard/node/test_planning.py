@@ -138,6 +138,15 @@ def test_ineligible_node_takes_over_nothing(flaw, is_slow):
     assert {each.target for each in steps.transfers} == {3}
 
 
+@pytest.mark.parametrize("preferred", [(), (2,)])
+def test_unreached_node_gets_no_group_and_later_hands_over_its_own(preferred):
+    reports = reports_of([1, 1, 1, 1, 2])
+    reports[2] = with_replicas(reports[2], obstacle="is reached by 0 of 1 routers")
+    assert choose_steps(reports, History(), preferred=preferred).transfers == (Transfer(3, 7, 1, 3, "balance"),)
+    reports[2] = replace(reports[2], must_hand_over=True)
+    assert choose_steps(reports, History(), preferred=preferred).transfers == (Transfer(4, 7, 2, 3, "unreached"),)
+
+
 def test_balance_waits_for_a_node_that_has_just_started():
     reports = reports_of([1, 1, 1])
     reports[1] = replace(reports[1], connected_s={2: 100.0, 3: 5.0})

@@ -65,6 +65,36 @@ def test_systemd_unit_commands_start_working_cluster(
 
 
 @pytest.mark.long
+def test_systemd_starts_end_on_the_first_host_and_report_when_the_cluster_is_up(
+    deployment: Deployment, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for unit in ("node", "node@", "router"):
+        assert "\nType=notify\n" in (INFRA / "systemd" / f"holdfast-{unit}.service").read_text()
+    nodes, out = ",".join(f"127.0.0.1:{port}" for port in free_ports(3)), tmp_path / "cluster"
+    holdfast("node", "form", "--nodes", nodes, "--groups", "1", "--out", str(out))
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("NOTIFY_SOCKET", "notify")
+    with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as manager:
+
+        def await_statuses(*statuses: str) -> None:
+            missing = [f"READY=1\nSTATUS={status}" for status in statuses]
+            while missing:
+                if (message := manager.recv(4096).decode()) in missing:
+                    missing.remove(message)
+
+        manager.bind("notify")
+        manager.settimeout(60)
+        deployment.run("node-1", "node", "run", "--data", str(out / "node-1"))
+        deployment.run("router", "router", "--formation", str(out / "formation.json"), "--listen", "127.0.0.1:0")
+        await_statuses(
+            "Waiting for the cluster: no leader is known in groups [0, 1]",
+            "Waiting for the cluster: the router does not reach the leaders",
+        )
+        deployment.run("node-2", "node", "run", "--data", str(out / "node-2"))
+        await_statuses("Running", "Running", "Running")
+
+
+@pytest.mark.long
 def test_systemd_template_adds_a_node_in_the_zone_of_its_machine(
     deployment: Deployment, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

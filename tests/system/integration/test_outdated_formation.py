@@ -39,6 +39,7 @@ def test_routers_follow_the_cluster_to_nodes_that_are_not_in_the_formation(tmp_p
         cluster.add_node(token)
         (newcomer,) = command("node", "remove", "1", "--yes", "--timeout", "1m")["nodes"]
         assert [node["node"] for node in command("status")["nodes"]] == [newcomer["node"]] == [2]
+        assert "set its --join option" in str(command("status"))
 
         cluster.kill(1)
         asyncio.run(start_router([newcomer["address"]]))
