@@ -16,9 +16,9 @@ _RESTARTS = Selection(("tests/shard/node/test_meta_watch.py",))
 _GREETING, _FOLLOW = MetaWatch.greeting, Directory.follow
 
 
-def _confirms_its_snapshot(self: MetaWatch) -> object:
+def _confirms_its_snapshot(self: MetaWatch, known_version: int = -1) -> object:
     self._has_followed = True
-    return _GREETING(self)
+    return _GREETING(self, known_version)
 
 
 def _ignores_followers(self: Directory, delta) -> bool:
