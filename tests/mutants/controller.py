@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from math import inf
 
-from holdfast_shard.node import controller, eligibility, executor, planning
+from holdfast_shard.node import _fault_watch, controller, eligibility, executor, planning
 from holdfast_shard.node.control_messages import History, Transfer
 from holdfast_shard.node.engine_loop import EngineLoop
 from holdfast_shard.node.executor import StepExecutor
@@ -49,6 +49,11 @@ MUTANTS = (
         _READINESS,
     ),
     _mutant("the first survey misses distant nodes", patch(controller, "CONNECT_S", 0.0), _READINESS),
+    _mutant(
+        "balance follows a fault at once",
+        patch(_fault_watch.FaultWatch, "observe", lambda *_: None),
+        _simulated("test_balance_waits_after_elections_that_the_controller_did_not_plan"),
+    ),
     _mutant("a group moves again at once", patch(planning, "MOVE_EVERY_S", 0.0)),
     _mutant(
         "a late transfer is executed",

@@ -164,3 +164,15 @@ def test_transfers_do_not_extend_a_lease(scene: Scene) -> None:
         transfer = Transfer(group, replica.term, replica.me, replica.peers[0], "balance")
         machine.process.call(machine.node.executor.execute, Steps((transfer,)))
     assert readings[-1] - readings[0] < 0.25
+
+
+@pytest.mark.long
+def test_balance_waits_after_elections_that_the_controller_did_not_plan(scene: Scene) -> None:
+    scene.settle()
+    target = scene.controller().number
+    for replica in [each for each in scene.replicas() if each.ready and each.me != target]:
+        machine = scene.nodes[replica.me - 1]
+        machine.process.call(machine.node.engine.transfer, replica.group, target)
+    scene.within(9)
+    assert scene.led() == {target: GROUPS + 1}
+    assert scene.within(5, lambda: len(scene.led()) > 1)

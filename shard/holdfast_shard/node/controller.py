@@ -24,6 +24,7 @@ from holdfast.protocol.zones import nodes_in, zone_warnings
 
 from ..machine import MetaMachine
 from ..machine.layout import Arrangement
+from ._fault_watch import FaultWatch
 from .control_messages import MoveReply, MoveRequest, NodeReport, Steps, decode_move_reply, decode_node_report
 from .executor import StepExecutor
 from .membership import MembershipPlan
@@ -77,6 +78,7 @@ class Controller:
         self._round_trips_s: dict[int, float] = {}
         """The shortest time in which each connected node has responded to a survey."""
         self._started_at = self._surveyed_at = 0.0
+        self._faults = FaultWatch()
         self._round = 0
         self._is_regular = True
         """Whether the open round is a regular one. Only those move leaders for balance."""
@@ -120,7 +122,7 @@ class Controller:
             self._stop()
         elif previous is None:
             self._mover = SlotMover(meta, ask=self._ask, propose=self._propose, on_rest=self._hurry, now=self._now)
-            self._started_at = self._now()
+            self._started_at, self._faults = self._now(), FaultWatch()
             self._regular_at = self._started_at + PAUSE_S
             self._schedule(ROUND_S)
         elif previous is not meta.layout:
@@ -252,6 +254,8 @@ class Controller:
             plan.choose(is_placed=self._was_placed(meta.layout, reports), may_add=not mover.is_held)
         self._is_placed = meta.level >= HARDENED and not plan.waiting
         slots_waiting = mover.review(plan.leaders, plan.move_statuses(), self._round_trip_s)
+        silent = {node for node in meta.layout.staying if node not in reports or node in self._late}
+        self._faults.observe(silent, plan.leaders, now)
         steps = self._choose_transfers(meta.layout, reports, plan.changing)
         steps = replace(
             steps,
@@ -261,6 +265,7 @@ class Controller:
             layout_version=meta.layout.version,
             claims_to_end=mover.claims_to_end(),
         )
+        self._faults.expect(steps.transfers)
         self._publish(meta, reports, plan.leaders, (*plan.waiting, *slots_waiting))
         self._schedule_next((*plan.waiting, *([] if mover.is_moving else slots_waiting)))
         if plan.records:
@@ -278,7 +283,8 @@ class Controller:
             return replace(self._balance, transfers=(), history=self._local.history())
         preferred = nodes_in(layout, layout.leader_zone)
         drained = range(layout.lock_groups + 1, len(layout.groups))
-        self._balance = choose_steps(reports, self._local.history(), self._late, changing, preferred, drained)
+        history, since_fault_s = self._local.history(), self._now() - self._faults.fault_at
+        self._balance = choose_steps(reports, history, self._late, changing, preferred, drained, since_fault_s)
         transfer_s = min(TRANSFER_ROUND_TRIPS * self._round_trip_s, ROUND_S) if self._balance.transfers else 0.0
         self._regular_at = max(self._regular_at, self._now() + PAUSE_S + transfer_s)
         return self._balance

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Collection, Iterator, Mapping
+from math import inf
 from statistics import median
 from typing import Final
 
@@ -28,13 +29,15 @@ def choose_steps(
     changing: Collection[int] = (),
     preferred: Collection[int] = (),
     drained: Collection[int] = (),
+    since_fault_s: float = inf,
 ) -> Steps:
     """Return transfers that relieve unreached and slow nodes, or else fill the leader zone, or else spread leaders.
 
     ``late`` names the nodes whose reports are from an earlier round. They may have stopped, so they take over nothing.
     ``changing`` names the groups whose voters are changing. They do not move for balance, because a new leader would
     send its learners another snapshot. ``preferred`` names the nodes in the leader zone. ``drained`` names
-    the groups that should have no slots, which balance ignores.
+    the groups that should have no slots, which balance ignores. While ``since_fault_s`` is below ``CONNECTED_S``, only
+    unreached and slow nodes hand over, because holders may need the rest of their leases to get past the fault.
     """
     slow = find_slow(reports)
     slow_s = {node: age_s for node, age_s in history.slow_s.items() if age_s < RECOVERED_S} | dict.fromkeys(slow, 0.0)
@@ -42,9 +45,10 @@ def choose_steps(
     plan = _Plan(reports, slow_s, moved_s, late, changing, preferred)
     plan.leave_unreached()
     plan.relieve(slow, _outliers({node: report.sync_s for node, report in reports.items()}))
-    if not plan.transfers:
+    is_calm = since_fault_s >= CONNECTED_S
+    if is_calm and not plan.transfers:
         plan.attract()
-    if not plan.transfers:
+    if is_calm and not plan.transfers:
         plan.balance(drained)
     moved_s |= {each.group: 0.0 for each in plan.transfers if each.reason == "balance"}
     return Steps(tuple(plan.transfers), slow, tuple(plan.waiting), History(slow_s, moved_s))
