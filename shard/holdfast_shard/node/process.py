@@ -528,10 +528,10 @@ class Node:
         layout, number = self.members.layout, self.record.node
         if self.keeper.is_outdated(layout) or layout.node(number) is None:
             return "the node has not learned the current members yet"
-        if len(layout.nodes) > 1 and not self.peers.connections and self.eligibility.uptime_s < DOWN_S:
-            return "the node is connecting to the other nodes"  # Only they know which routers are missing.
         if behind := await why_unready(self.engine.host.replicas, self._voting_groups()):
             return behind
+        if len(layout.nodes) > 1 and not self.peers.connections and self.eligibility.uptime_s < DOWN_S:
+            return "the node is connecting to the other nodes"  # Only they know which routers are missing.
         unreached = self.eligibility.why_unreached()
         return unreached and f"the node {unreached}"
 
