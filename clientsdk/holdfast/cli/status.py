@@ -23,8 +23,6 @@ from . import credentials
 from .exits import Exit
 from .output import Json, note, print_json
 
-RESPONSE_S = 10.0
-"""The time limit for each router. It covers a queue of new connections, and the router's wait for a silent node."""
 LOOK_AGAIN_S = 0.15
 """The delay between status polls. It must exceed the 100 ms for which routers before 0.5.0 cache the status."""
 COLUMNS = (
@@ -55,7 +53,7 @@ def status(
     found = credentials.find(rules=True)
     address, key = credentials.address_of(found), found.operator_key or found.api_key
     confinement.check(address, key)
-    fetch = partial(fetch_status, address, key, timeout_s=RESPONSE_S)
+    fetch = partial(fetch_status, address, key)
     with credentials.naming_variable(found, key):
         cluster = fetch()
         if any(each.kind == "leaderless" for each in find_troubles(cluster)):

@@ -28,7 +28,7 @@ _decode = msgspec.msgpack.Decoder(ClusterStatus).decode
 
 
 def fetch_status(
-    address: Address, api_key: str, *, timeout_s: float = 3.0, tls: ssl.SSLContext | None = None
+    address: Address, api_key: str, *, timeout_s: float = 10.0, tls: ssl.SSLContext | None = None
 ) -> ClusterStatus:
     """Fetch the status of a cluster from the first router that responds.
 
