@@ -202,7 +202,7 @@ class Resumable(Lease):
             while not self.is_over.is_set():
                 event, data = stream.next_event(self.silence_s())
                 if data.get("reason") == "left":
-                    return
+                    raise TryAgain("the router has left the hold")
                 check_kept(event, data)
                 self.extend(stream.sent_at + data["expires_in_ms"] / 1000)
         finally:
