@@ -11,7 +11,7 @@ from holdfast_router.operations.deadlines import Deadlines, Timeout
 from holdfast_router.operations.key_state import Key
 from holdfast_router.operations.requests import Get
 
-from .mutant import Mutant, Promise, Selection, patch
+from .mutant import Mutant, Promise, Selection, patch, patches
 
 _UNANSWERED = "test_unanswered_write_is_unknown_and_cannot_undo_a_later_one"
 _DEADLINES = (Selection(("tests/router/operations/test_deadlines.py",)),)
@@ -84,7 +84,7 @@ MUTANTS = (
     Mutant(
         "key procedure: extensions and releases have no priority",
         Promise.FULL_TIME,
-        patch(keys, "_admitted_as", lambda *_: Get(name="")),
+        patches(patch(keys, "Renew", Get), patch(keys, "Release", Get)),
         _caught_by("test_holders_of_a_throttled_tenant_keep_their_priority"),
     ),
     Mutant(
