@@ -84,6 +84,7 @@ def test_one_request_refreshes_many_locks(program):
     holds = [program.acquire(name_in(1, f"job{number}-")) for number in range(20)]
     program.pass_time(TTL_MS / 2)
     assert program.requests.count(AgentMsg.CLAIM) == 1
+    program.pass_time(TTL_MS / 10)  # The first request may have come just before the agent's own renewal.
     assert all(hold.deadline_ms > program.clock() + TTL_MS / 2 for hold in holds)
 
 

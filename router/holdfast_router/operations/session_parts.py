@@ -50,7 +50,7 @@ PATIENCE_PART: Final = 8
 PATIENCE_MS_MIN: Final = 250
 PATIENCE_MS_MAX: Final = 1_000
 """After the first group has responded, the others get ``1 / PATIENCE_PART`` of the session's TTL, within these
-limits. The round trip of a distant group is added, up to the maximum."""
+limits."""
 
 _Call = Callable[[GroupClient], Awaitable[Answer]]
 
@@ -263,9 +263,19 @@ class Parts:
             await asyncio.wait(pending(), return_when=asyncio.FIRST_COMPLETED)
         awaited = pending(with_leader=not insist)
         while awaited:
-            far_s = max(self.core.group(number).writes.round_trip_s for number in tasks)
-            await asyncio.wait(awaited, timeout=min(self.patience_s + far_s, PATIENCE_MS_MAX / 1000))
+            await asyncio.wait(awaited, timeout=self.patience_s if insist else self._patience_left_s(tasks))
             awaited = pending(with_leader=True) if insist else []
+
+    def _patience_left_s(self, tasks: Mapping[int, asyncio.Future[Answer]]) -> float:
+        """Return how long to wait for the remaining groups after the first response.
+
+        The two round trips of a keepalive count against the patience, so that its caller gets a response in time. A
+        group that is farther away than those that have responded gets at least the difference.
+        """
+        far_s = {number: self.core.group(number).writes.round_trip_s for number in tasks}
+        spent_s = max(far_s[number] for number, task in tasks.items() if task.done())
+        least_s = PATIENCE_MS_MIN / 1000 + max(far_s.values()) - spent_s
+        return min(max(self.patience_s - 2 * spent_s, least_s), PATIENCE_MS_MAX / 1000)
 
     async def keep(self, group: GroupClient, change: int = 0, notes: Mapping[int, Note] | None = None) -> Answer:
         """Extend the part in one group, acknowledge its losses up to ``change``, and store notes in it."""

@@ -162,7 +162,8 @@ class Worker:
         """Assert that the program still gets locks, and has seen no error, lost lock or falling token."""
         assert self._process.stdout is not None
         print(file=self._process.stdin, flush=True)
-        assert json.loads(self._process.stdout.readline()) == {"errors": [], "lost": [], "falls": []}
+        report = json.loads(self._process.stdout.readline())
+        assert report == {"errors": [], "lost": [], "falls": []}, report
 
     def end(self) -> None:
         self.check()
