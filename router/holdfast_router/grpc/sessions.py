@@ -120,7 +120,7 @@ class _Attached:
 
     async def responses(self, messages: AsyncIterator[pb.AttachRequest]) -> AsyncIterator[pb.AttachResponse]:
         yield self._response()
-        pause_s = self._pause_s
+        pause_s = self._until_renewal_s()
         coming = asyncio.ensure_future(anext(messages, None))
         try:
             while True:
@@ -134,11 +134,15 @@ class _Attached:
                         return
                     self._heard(message)
                     coming = asyncio.ensure_future(anext(messages, None))
-                pause_s = self._pause_s if await self._keep() else min(AGAIN_S, self._pause_s)
+                pause_s = self._until_renewal_s() if await self._keep() else min(AGAIN_S, self._pause_s)
                 self._check_age()
                 yield self._response()
         finally:
             coming.cancel()
+
+    def _until_renewal_s(self) -> float:
+        """Return the time until the next renewal. Like the lease, it counts from the start of the last one."""
+        return max(self._pause_s - (boottime_ms() - self._until_ms + self._ttl_ms) / 1000, 0.0)
 
     def _check_age(self) -> None:
         """Raise ``Unavailable`` if the client has sent no message for too long.
