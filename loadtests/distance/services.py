@@ -13,6 +13,7 @@ import holdfast
 import holdfast.admin
 from holdfast.locust._http import HttpClient
 from holdfast.protocol.addresses import split_address
+from holdfast.protocol.errors import Conflict
 from loadtests.compare.clients import module_of
 from loadtests.compare.http_cost import AcquireAndRelease
 from loadtests.compare.peers.etcd import TRANSACTION, Etcd
@@ -70,7 +71,12 @@ class DistantHoldfast:
         cluster = self._cluster
         cluster.ready()
         async with holdfast.admin.connect(cluster.url(HOME), cluster.operator_key) as admin:
-            await admin.set_cluster(leader_zone=HOME)
+            async with asyncio.timeout(WAIT_S):
+                while True:
+                    with suppress(Conflict):  # A new cluster has not recorded its zones yet.
+                        await admin.set_cluster(leader_zone=HOME)
+                        break
+                    await asyncio.sleep(0.2)
         wanted = dict.fromkeys(range(cluster.groups + 1), NODE_HOSTS[HOME])
         await wait_until(lambda: cluster.status(HOME).leaders() == wanted, "moving the leaders to one zone", 0.2)
 
