@@ -1,4 +1,4 @@
-"""Flow control for bulk data: snapshots, and log entries that are committed or that go to a spare follower.
+"""Flow control for bulk data: snapshots, committed entries, entries for spare followers, and large bursts.
 
 All groups share one connection to a peer, so their heartbeats, votes and new entries wait behind any bulk data that was
 sent earlier. The window therefore admits only as many bytes as the peer has confirmed in the recent past. That period

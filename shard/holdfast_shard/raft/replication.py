@@ -40,6 +40,8 @@ REPLACES: Final = (
 PROBE_BYTES: Final = 2 << 10
 """The limit on the entry bytes in a probe. It is small, because all groups probe at once after a reconnection, and each
 repeats its probe at every heartbeat until the response arrives."""
+BURST_BYTES: Final = 256 << 10
+"""The bytes in flight to a follower beyond which even the entries that a majority waits for count as bulk data."""
 
 
 class Sending(enum.Enum):
@@ -254,7 +256,7 @@ class Replication:
             if progress.next <= replica.log.first_index:
                 self._send_snapshot(peer, progress)
                 return
-            if progress.spare or progress.next <= replica.log.commit_index:
+            if progress.spare or progress.next <= replica.log.commit_index or progress.in_flight_bytes >= BURST_BYTES:
                 window = replica.host.bulk_window(peer)
                 allowance = window.allowance(replica.group, progress.pieces, now)
                 if not allowance:
@@ -262,7 +264,7 @@ class Replication:
                 count, size = self._append(peer, progress.next, min(allowance, self._config.append_bytes), 1)
                 progress.pieces.append(window.add(replica.group, progress.next + count - 1, size, now))
             else:
-                count, size = self._append(peer, progress.next, self._config.append_bytes, 1)
+                count, size = self._append(peer, progress.next, min(BURST_BYTES, self._config.append_bytes), 1)
             progress.next += count
             progress.in_flight.append((progress.next - 1, size))
             progress.in_flight_bytes += size

@@ -200,3 +200,17 @@ def test_leader_whose_data_only_trickles_in_is_replaced() -> None:
     cluster.bytes_per_s = MEGABIT / 10
     cluster.propose(bytes(1 << 20))
     cluster.run_until(lambda: cluster.replica(2).ready or cluster.replica(3).ready, 4.5)
+
+
+def test_burst_of_writes_that_fills_the_link_for_seconds_changes_no_leader() -> None:
+    cluster = Cluster(groups={group: [1, 2, 3] for group in (1, 2, 3)}, delay_s=0.075)
+    lead_from(cluster, 1)
+    before, cluster.bytes_per_s = terms(cluster), 8 * MEGABIT
+    for group in (1, 2) * 30:
+        cluster.propose(bytes(100_000), group)
+    cluster.run(0.01)
+    for _ in range(8):
+        cluster.put(b"another group", group=3, limit_s=1.5)
+    for group in (1, 2):
+        cluster.settle(group, limit_s=4.0)
+    assert terms(cluster) == before
