@@ -37,7 +37,7 @@ ROLL_S = 6.0
 """The time that a rolling restart gets for each server, apart from the wait for DNS."""
 EPISODES = 3
 OVERLAP_SHARE = 0.25
-"""The fraction of faults that last until the next one has come and gone."""
+"""The fraction of later faults that last until another one has come and gone."""
 
 WAYS = {
     "sdk": (Client(True, ()), "hold", 1),
@@ -156,7 +156,7 @@ def _draw_spaced_faults(chance: random.Random, at: float, count: int, nodes: int
             fault = replace(fault, seconds=round(nodes * (ROLL_S + fault.amount * STALE_S_MAX), 3))
         elif fault.what == "roll_routers":
             fault = replace(fault, seconds=3 * ROLL_S)
-        elif chance.random() < OVERLAP_SHARE:
+        elif chance.random() < OVERLAP_SHARE and faults:  # It comes last, because it may excuse every loss.
             inner = _draw_fault(chance, LINK_FAULTS, at + fault.seconds, _gap_s(chance), (nodes, 3, clients))
             faults.append(inner)
             fault = replace(fault, seconds=round(fault.seconds + inner.seconds + _gap_s(chance), 3))
