@@ -44,7 +44,10 @@ class ClusterAdmin:
         make = partial(self._make, operator, address, number)
         if isinstance(request, CreateJoinToken):
             return await self._create_token(request.ttl_ms, make)
-        changed = await make(_setting(request) if isinstance(request, SetCluster) else request)
+        action = _setting(request) if isinstance(request, SetCluster) else request
+        if isinstance(request, SetCluster) and request.leader_zone:
+            await self._shape().await_zone(request.leader_zone)
+        changed = await make(action)
         state = await self._shape().after_change(changed.version)
         return Done(request.id) if isinstance(request, changes.RevokeJoinToken) else state
 

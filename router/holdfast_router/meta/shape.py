@@ -18,7 +18,7 @@ from holdfast.protocol.layout import ControllerView, GroupLayout, Layout, genesi
 from holdfast.protocol.levels import HARDENED, OLDEST
 from holdfast.protocol.messages import META_GROUP, MetaRecord, owners_of
 from holdfast.protocol.status import ClusterStatus
-from holdfast.protocol.zones import zone_warnings
+from holdfast.protocol.zones import nodes_in, zone_warnings
 
 from ..dispatch.groups import Groups
 from ..dispatch.nodes import NodeConnections
@@ -67,6 +67,14 @@ class Shape:
         while (view := await self._controller_view()) is None and clock() < deadline:  # noqa: ASYNC110 - polls a node
             await asyncio.sleep(RETRY_S)
         return await self._describe(view)
+
+    async def await_zone(self, zone: str) -> None:
+        """Wait up to ``NOTICE_S`` for a node in this zone. The controller records a zone soon after a node starts."""
+        for _ in range(round(NOTICE_S / RETRY_S)):
+            layout = self._node_connections.layout
+            if layout is not None and nodes_in(layout, zone):
+                return
+            await asyncio.sleep(RETRY_S)
 
     async def _describe(self, view: ControllerView | None) -> ClusterInfo:
         view = view or await self._own_view()

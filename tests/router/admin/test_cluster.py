@@ -1,5 +1,7 @@
 """Tests the requests that show and change the shape of a cluster."""
 
+import asyncio
+
 import pytest
 from msgspec import to_builtins
 from msgspec.structs import replace
@@ -118,6 +120,15 @@ async def test_shape_is_shown_without_a_controller(level, leads, settled):
     shown = await nodes.shape().show()
     assert (shown.level, shown.settled, shown.nodes[0].address) == (level, settled, "a:1")
     assert [each.reason for each in shown.waiting] == ([] if leads else ["no_leader"] * 2)
+
+
+async def test_leader_zone_waits_until_the_zone_of_a_new_node_is_recorded():
+    nodes = Nodes(5, leads=True)
+    waiting = asyncio.create_task(nodes.shape().await_zone("eu"))
+    await asyncio.sleep(0)
+    assert not waiting.done()
+    nodes.layout = replace(LAYOUT, nodes=(NodeLayout(1, "one", zone="eu/a"),))
+    await waiting
 
 
 def test_expired_join_tokens_are_not_listed():
