@@ -48,6 +48,12 @@ class RedisLock(Lease):
         lock.local.token = self.request_id  # The lock may have come from another router, and a release clears this.
         return lock
 
+    def open(self):
+        """Connect to the spare routers. redis-py needs five round trips for that, which its timeout does not count."""
+        for router in self._locks.keys() - {self.router}:
+            with contextlib.suppress(redis.RedisError):
+                self._locks[router].redis.ping()
+
     def acquire(self):
         with errors():
             if not self._lock().acquire(blocking_timeout=self.options.wait, token=self.request_id):
