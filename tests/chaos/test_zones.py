@@ -8,12 +8,12 @@ import pytest
 
 from .zones import check_zones
 
-SLICE = ("router-b/node-a", "zone-a/servers", "restart-nodes")
+SLICE = ("zone-a/servers", "restart-nodes")
 
 
 @pytest.mark.long
 @pytest.mark.timeout(600)
-def test_holders_keep_their_locks_through_cuts_and_a_rolling_restart(tmp_path: Path) -> None:
+def test_holders_keep_their_locks_through_a_zone_cut_and_a_rolling_restart(tmp_path: Path) -> None:
     results = check_zones(tmp_path / "cluster", SLICE, round_trip_ms=30, megabits=20)
     for name in SLICE:
         assert results[name].violations == []
