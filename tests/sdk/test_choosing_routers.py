@@ -146,6 +146,14 @@ def test_dial_limit_doubles_after_each_timeout_up_to_its_maximum() -> None:
     assert limits == [5, 10, 20, 20]
 
 
+def test_silent_host_is_dialed_again_although_another_host_fails_at_once() -> None:
+    plan = dialing.DialPlan(parse_url("holdfast://balancer,dead?order=fixed"), Random(0))
+    silent = plan.begin(0.0)
+    while (attempt := plan.begin(plan.dial_due_s())).host != silent.host:
+        plan.failed(attempt, attempt.begun_s, 0.0)
+        assert attempt.begun_s < silent.deadline_s
+
+
 def test_attempt_beyond_the_limit_replaces_the_oldest() -> None:
     plan = dialing.DialPlan(parse_url("holdfast://a"), Random(0))
     attempts = [plan.begin(0.0) for _ in range(dialing.ATTEMPTS_MAX + 1)]

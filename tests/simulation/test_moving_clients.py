@@ -33,8 +33,8 @@ pytestmark = pytest.mark.long
 class Scene:
     """A cluster and a client machine. The name "routers" has all addresses, and "balancer" leads to each in turn."""
 
-    def __init__(self, seed: int) -> None:
-        self.run = Run(Plan(seed, groups=1, routers=4, clients=(), faults=()))
+    def __init__(self, seed: int, **shape: int) -> None:
+        self.run = Run(Plan(seed, routers=4, clients=(), faults=(), **{"groups": 1} | shape))
         self.world, self.network = self.run.world, self.run.world.network
         for server in (*self.run.nodes, *self.run.routers):
             server.start()
@@ -93,8 +93,8 @@ class Scene:
 
 
 @contextlib.contextmanager
-def distant(seed: int = 0) -> Iterator[Scene]:
-    scene = Scene(seed)
+def distant(seed: int = 0, **shape: int) -> Iterator[Scene]:
+    scene = Scene(seed, **shape)
     try:
         with scene.run.simulated():
             scene.wait(3.0)
@@ -196,3 +196,21 @@ def test_clients_of_a_killed_router_spread_out_over_a_small_part_of_their_leases
         scene.wait(2.0)
         assert 0.5 < max(scene.dials) - min(scene.dials) < 1.0
         assert scene.states.count(True) == len(locks)
+
+
+def test_client_whose_router_dies_dials_the_router_that_it_is_probing() -> None:
+    with distant(groups=2, replicas=1) as scene:
+        scene.network.calm()
+        client = scene.connect("router1,router2?order=fixed")
+        locks = [scene.hold(client, name, ttl=ttl) for ttl, names in ((10, "abcdef"), (90, "ghijkl")) for name in names]
+        next(node for node in scene.run.nodes if 2 in node.replicas).kill()
+        scene.wait(35.0)
+        healthy = [lock for lock in locks[:6] if lock.held]
+        assert 0 < len(healthy) < 6
+        scene.dials.clear()
+        assert scene.world.run(scene.world.now + 30.0, lambda: len(scene.dials) == 2)
+        scene.wait(0.1)
+        assert scene.routers() == ["router1", "router2"]
+        scene.run.routers[0].kill()
+        scene.wait(10.0)
+        assert all(lock.held for lock in healthy)

@@ -113,8 +113,12 @@ class DialPlan:
         return self._count >= sum(map(self._width, self.hosts))
 
     def _free_host(self) -> Host | None:
-        """Return the first host that has an address without an attempt."""
-        busy = [attempt.host for attempt in self.attempts]
+        """Return the first host that has an address without a recent, unfinished handshake.
+
+        Probes and older attempts do not count. Until they end, a host that fails at once would get every attempt.
+        """
+        since_s = self._begun_s - STAGGER_S_MAX
+        busy = [each.host for each in self.attempts if each.welcome is None and each.begun_s > since_s]
         return next((host for host in self.hosts if busy.count(host) < self._width(host)), None)
 
     # Attempts.
