@@ -105,7 +105,7 @@ class Procedure(Generic[T]):
 
     def adopt(self, state: KeyState) -> None:
         """Run the function on a state that was read for it."""
-        self._run_on_real(state, self._checked_name())
+        self._run_on_real(state, self.checked_name())
 
     @property
     def is_holders_write(self) -> bool:
@@ -116,7 +116,8 @@ class Procedure(Generic[T]):
         is_updated = key.saw_value and len(key.current_value) <= len(before.value)
         return not key.exists or key.current_value == before.value or is_updated
 
-    def _checked_name(self) -> str:
+    def checked_name(self) -> str:
+        """Return the key's name. Raise an error if it is invalid, or if the caller may not read it."""
         name = self.key.name or ""
         check_name(name)
         check_permission(self._caller.principal, KeyRole.READ, name)
@@ -129,7 +130,7 @@ class Procedure(Generic[T]):
         """
         if self.key.name is None:
             return
-        name = self._checked_name()
+        name = self.checked_name()
         if not self.has_write:
             self._run_on_real(await read_state(core, name), name)
         while self.has_write:

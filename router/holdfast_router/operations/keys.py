@@ -152,7 +152,7 @@ class KeyOperations:
         if name is not None:
             if isinstance(request, Acquire) and not procedure.may_be_from_holder():
                 return False
-            state = await self.holders.state_of(tenant, name)
+            state = await self.holders.state_of(tenant, procedure.checked_name())
             await self.turns.take(tenant, OPERATIONS_PER_COMMAND)
             if state is None or state is FREE or state.is_foreign:
                 return False

@@ -9,7 +9,7 @@ from unittest.mock import AsyncMock
 
 import pytest
 
-from holdfast.protocol.administration import CreateTenant
+from holdfast.protocol.administration import CreateKey, CreateTenant
 from holdfast.protocol.tenants import PLANS
 from holdfast_router.operations import _key_holders, keys
 from holdfast_router.operations._key_holders import Allowance, KeyHolders
@@ -78,6 +78,14 @@ async def test_newcomer_does_not_pass_as_a_holder(holder, monkeypatch):
     # The key expires between the router's read and the write.
     monkeypatch.setattr(_key_holders, "read_state", AsyncMock(return_value=KeyState(STRING, b"me", 1, 1, 1)))
     assert (await holder.call(take_or_extend("free", "me"))).startswith("-TRYAGAIN")
+
+
+async def test_rejected_command_does_not_reveal_whether_a_key_outside_its_prefix_exists(node, router, api_key, dial):
+    caller = node.caller(router, api_key)
+    confined = await dial((await router.operations.administer(caller, CreateKey(prefix="mine/"))).api_key)
+    assert await (await dial()).call("SET taken me PX 60000") == "+OK"
+    router.limiter.charge(caller.tenant, 1000)
+    assert [reply.split()[0] for reply in await confined.pipeline("GET taken", "GET free")] == ["-NOPERM"] * 2
 
 
 async def test_holder_extends_with_a_script_that_could_create_while_the_meta_group_is_down(router, dial, monkeypatch):
