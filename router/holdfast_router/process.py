@@ -187,6 +187,7 @@ class Router:
             quotas_of=lambda tenant: self.directory.quotas[tenant],
             formed_groups=max(record.group for record in formation.groups),
             accepts_new_work=lambda: self.directory.is_fresh,
+            has_alternative=self._isolation.has_alternative,
         )
         self._console = Console(
             formation.secret, self.operations, self.directory, self._status, limiter=self.limiter, tracer=self.tracer,

@@ -8,6 +8,7 @@ from unittest.mock import AsyncMock
 import pytest
 
 from holdfast.errors import Unavailable
+from holdfast.protocol.relay import RouterRecord
 from holdfast.v1 import sessions_pb2 as pb
 from holdfast_router.grpc.sessions import SessionService
 from holdfast_router.operations import holdings, resumable
@@ -21,7 +22,8 @@ async def never(*_, **__):
 
 
 @pytest.fixture(params=[never, Unavailable("no leader")], ids=["silent", "rejecting"])
-def failing(request, monkeypatch):
+def failing(request, router, monkeypatch):
+    monkeypatch.setattr(router.peers, "others", lambda: [RouterRecord("other", "host")])
     monkeypatch.setattr(holdings, "RESUME_PART", 1.0)
     monkeypatch.setattr(holdings, "RENEWAL_PATIENCE_MS_MIN", 20)
     return AsyncMock(side_effect=request.param)
@@ -58,3 +60,25 @@ async def test_attach_that_cannot_renew_ends_while_the_session_lives(node, route
         patch.setattr(router.operations, "keep_session", failing)
         await anext(responses)
     assert (await service.keep_alive(caller, pb.KeepAliveRequest(session=session))).expires_in.seconds > 0
+
+
+async def test_attach_outlasts_an_outage_if_no_other_router_can_do_better(node, router, monkeypatch):
+    async def messages():
+        yield pb.AttachRequest(ttl={"seconds": 60})
+        yield pb.AttachRequest(number=1)
+        await never()
+
+    async def without_leader(*_):
+        await asyncio.sleep(0.05)
+        raise Unavailable("no leader")
+
+    monkeypatch.setattr(holdings, "RESUME_PART", 1.0)
+    monkeypatch.setattr(holdings, "RENEWAL_PATIENCE_MS_MIN", 0)
+    monkeypatch.setattr(router.operations, "has_alternative", lambda: False)
+    responses = SessionService(router.operations).attach(node.caller(router), messages())
+    await anext(responses)
+    with monkeypatch.context() as patch:
+        patch.setattr(router.operations, "keep_session", without_leader)
+        during = await anext(responses)
+    assert (await anext(responses)).expires_in.ToMilliseconds() > during.expires_in.ToMilliseconds()
+    await responses.aclose()

@@ -70,10 +70,12 @@ class Scene:
 @contextlib.contextmanager
 def running(**plan) -> Iterator[Scene]:
     scene = Scene(Run(Plan(1, **{"groups": 1, "routers": 2, "clients": (), "faults": ()} | plan)))
-    with scene.run.simulated(), mock.patch.object(processes, "Router", scene.new_router):
-        scene.start()
-        yield scene
-    scene.world.dispose()
+    try:
+        with scene.run.simulated(), mock.patch.object(processes, "Router", scene.new_router):
+            scene.start()
+            yield scene
+    finally:
+        scene.world.dispose()
 
 
 @pytest.mark.parametrize("cut", ["both ways", "requests", "responses", "between zones", "all but a chain"])
@@ -154,3 +156,23 @@ def test_router_without_a_group_is_ready_only_if_the_other_routers_lack_that_gro
         scene.cut(host, "router2")
         scene.wait(8)
         assert [router.ready for router in scene.routers] == [True, True]
+
+
+@pytest.mark.parametrize("fault", ["majority", "only router", "zone", "all links"])
+def test_router_sends_holders_away_only_if_another_router_may_serve_them(fault: str) -> None:
+    with running() as scene:
+        leader, followers = scene.leader(), scene.followers()
+        if fault == "majority":
+            scene.cut(leader, *followers)
+            scene.cut(*followers)
+        elif fault == "zone":
+            for host in ("router1", leader):
+                scene.cut(host, "router2", *followers)
+        else:
+            if fault == "only router":
+                scene.run.routers[1].terminate()
+                scene.wait(5)
+            scene.cut("router1", leader, *followers)
+        for _ in range(4):
+            scene.wait(2.5)
+            assert scene.routers[0].operations.has_alternative() == (fault in ("zone", "all links"))

@@ -10,6 +10,9 @@ from typing import Final
 from ..peers import Peers, Query
 
 COMPARE_S: Final = 1.0
+SHARED_S: Final = 2.5
+"""The time for which an outage counts as shared after a comparison. It lasts until the next one, or until the requests
+that have waited for a leader are complete."""
 REACHED_GROUPS: Final[Query[bool, list[int]]] = Query("reached groups", bool, list[int])
 """The query for the groups whose leaders a router reaches. The request has no meaning."""
 
@@ -24,8 +27,17 @@ class Isolation:
         """Whether another router serves all groups that this one serves, and more. It cannot be true of all."""
         self._peers = peers
         self._leaders = leaders
+        self._loop = asyncio.get_running_loop()
+        self._had_others = False
+        """Whether there has been another router since this one last reached all groups."""
+        self._shared_until = self._loop.time()
         peers.serve(REACHED_GROUPS, lambda _: self._reached())
         self._task = asyncio.create_task(self._compare(), name="compare routers")
+
+    def has_alternative(self) -> bool:
+        """Return whether another router may serve a holder that this one cannot. A silent router may."""
+        is_shared = self._loop.time() < self._shared_until and not self.is_cut_off
+        return (self._had_others or bool(self._peers.others())) and not is_shared
 
     def _reached(self) -> list[int]:
         return [group for group, leader in self._leaders().items() if leader]
@@ -33,9 +45,13 @@ class Isolation:
     async def _compare(self) -> None:
         while True:
             others: list[list[int]] = []
-            if not all(self._leaders().values()):
+            is_whole = all(self._leaders().values())
+            self._had_others = bool(self._peers.others()) or (self._had_others and not is_whole)
+            if not is_whole:
                 gathered = await self._peers.gather(REACHED_GROUPS, True)
                 others = [groups for router, groups in gathered.responses.items() if router != self._peers.me]
+                if others and not gathered.missing and all(map(set(self._reached()).issuperset, others)):
+                    self._shared_until = self._loop.time() + SHARED_S
             before = self._reached()
             # The pause precedes the comparison, because the others may merely have learned of a new leader sooner.
             await asyncio.sleep(COMPARE_S)

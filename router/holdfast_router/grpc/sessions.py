@@ -15,7 +15,7 @@ from holdfast.protocol.errors import Throttled
 from holdfast.v1 import sessions_pb2 as pb
 
 from ..operations import Caller, Operations
-from ..operations.holdings import renewal_patience_s
+from ..operations.holdings import renewal_patience_s, renewal_timeout
 from ..operations.requests import SessionGrant, SessionKept
 from . import translation
 from .calls import request_of
@@ -169,14 +169,15 @@ class _Attached:
             self._leave_at = asyncio.get_running_loop().time() + patience_s
         try:
             asked = translation.keep_session(self._session, self._seen, allow_partial=self._allow_partial)
-            async with asyncio.timeout_at(self._leave_at):
+            async with renewal_timeout(self._leave_at, self._operations.has_alternative):
                 kept = await self._operations.keep_session(self._caller, asked)
         except TimeoutError:
             raise Unavailable(
                 "this router cannot renew the session: attach again, on another router if there is one"
             ) from None
         except (Unavailable, OutcomeUnknown, Overloaded, Throttled):
-            if boottime_ms() >= self._until_ms or asyncio.get_running_loop().time() + AGAIN_S >= self._leave_at:
+            is_late = asyncio.get_running_loop().time() + AGAIN_S >= self._leave_at
+            if boottime_ms() >= self._until_ms or (is_late and self._operations.has_alternative()):
                 raise
             return False
         self._until_ms, self._leave_at = began_ms + self._ttl_ms, None

@@ -8,6 +8,8 @@ from __future__ import annotations
 
 import asyncio
 from abc import ABC, abstractmethod
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager
 from typing import Annotated, Final
 
 from msgspec import Meta
@@ -32,11 +34,33 @@ RESUME_PART: Final = 0.4
 """The part of the TTL that is left for a holder to move to another router if its own cannot renew the lease."""
 RENEWAL_PATIENCE_MS_MIN: Final = 2000
 """The time for which a router tries a renewal in any case, which is enough for most elections."""
+ALTERNATIVE_CHECK_S: Final = 0.25
 
 
 def renewal_patience_s(left_ms: float, ttl_ms: int) -> float:
     """Return for how long a router tries to renew a stream's lease before it sends the holder to another router."""
     return max(left_ms - RESUME_PART * ttl_ms, RENEWAL_PATIENCE_MS_MIN) / 1000
+
+
+@asynccontextmanager
+async def renewal_timeout(leave_at: float, has_alternative: Callable[[], bool]) -> AsyncIterator[None]:
+    """Raise ``TimeoutError`` once the event loop's time has passed ``leave_at`` and another router may do better."""
+    loop = asyncio.get_running_loop()
+    timer: asyncio.TimerHandle
+
+    def check() -> None:
+        nonlocal timer
+        if has_alternative():
+            timeout.reschedule(loop.time())
+        else:
+            timer = loop.call_later(ALTERNATIVE_CHECK_S, check)
+
+    async with asyncio.timeout(None) as timeout:
+        timer = loop.call_at(leave_at, check)
+        try:
+            yield
+        finally:
+            timer.cancel()
 
 
 class Lost(Told, frozen=True, kw_only=True):

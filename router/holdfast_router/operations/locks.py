@@ -89,6 +89,7 @@ class LockOperations:
         leaders: Leaders = dict,
         formed_groups: int = 0,
         conversions: Conversions | None = None,
+        has_alternative: Callable[[], bool] = lambda: False,
     ) -> None:
         self._conversions = conversions or Conversions()
         self._formed_groups = formed_groups
@@ -97,7 +98,7 @@ class LockOperations:
         self._holding_core_of = holding_core_of
         self._signer = signer
         self._secrets = secrets
-        self._held_names = HeldNames()
+        self._held_names = HeldNames(has_alternative)
 
     async def acquire(self, caller: Caller, asked: Acquire) -> Grant:
         """Acquire a lock, waiting up to ``wait_ms``. Cancelling the call withdraws the request.

@@ -25,7 +25,7 @@ from holdfast.protocol.errors import Throttled
 from holdfast.protocol.frames import Kind, LockView, Options, PastHold, Reason, Status, encode
 
 from .callers import Caller
-from .holdings import Holding, Lost, renewal_patience_s
+from .holdings import Holding, Lost, renewal_patience_s, renewal_timeout
 from .local_link import ask
 from .requests import Renewed, ResumableGrant
 
@@ -122,8 +122,9 @@ class ResumableHolding(Holding):
     async def news(self) -> Renewed | Lost:
         if not self._lost.done():
             await self._pause(self._renewal_ms - self.core.clock())
+        patience_s = renewal_patience_s(self._until_ms - self.core.clock(), self.ttl_ms)
         try:
-            async with asyncio.timeout(renewal_patience_s(self._until_ms - self.core.clock(), self.ttl_ms)):
+            async with renewal_timeout(asyncio.get_running_loop().time() + patience_s, self._streams.has_alternative):
                 await self._renew_with_retries()
         except TimeoutError:
             # Only the group can report a loss, because the clock of an unreachable group may be stopped.
@@ -167,7 +168,8 @@ class HeldNames:
     """The resumable holds that this router renews. There is at most one stream per grant and one watch per lock
     name."""
 
-    def __init__(self) -> None:
+    def __init__(self, has_alternative: Callable[[], bool] = lambda: False) -> None:
+        self.has_alternative = has_alternative
         self._names: dict[tuple[ClientCore, str], _HeldName] = {}
 
     def add(self, holding: ResumableHolding) -> None:

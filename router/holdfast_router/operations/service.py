@@ -113,7 +113,10 @@ class Operations:
         quotas_of: Callable[[int], Quotas],
         formed_groups: int,
         accepts_new_work: Callable[[], bool] = lambda: True,
+        has_alternative: Callable[[], bool] = lambda: False,
     ) -> None:
+        self.has_alternative = has_alternative
+        """Returns whether another router may serve a holder that this one cannot."""
         self._authenticate = authenticate
         self._note = note
         self._administration = administration
@@ -142,8 +145,9 @@ class Operations:
         self._leaders: Leaders = lambda: groups.leaders
         self.conversions = Conversions()
         self._locks = LockOperations(
-            self._core_of, self._holding_core_of, signer, secrets, self._leaders, formed_groups, self.conversions
-        )
+            self._core_of, self._holding_core_of, signer, secrets, self._leaders, formed_groups, self.conversions,
+            has_alternative,
+        )  # fmt: skip
         self._recipes = RecipeOperations(self._core_of, self._holding_core_of, self._locks, signer, secrets)
         self._sessions = SessionOperations(self._core_of, signer, quotas_of, self._leaders, formed_groups)
         self.keys = KeyOperations(

@@ -22,6 +22,9 @@ TTL_MS = 5000
 class Sessions:
     """Fake operations in which a session's lease starts when it is requested."""
 
+    def has_alternative(self) -> bool:
+        return False
+
     async def create_session(self, caller: Caller, asked: CreateSession) -> SessionGrant:
         expires_in_ms = caller.expires_in_ms(boottime_ms() + TTL_MS)
         return SessionGrant(session="s", id="00", ttl_ms=TTL_MS, expires_in_ms=expires_in_ms, seen="")

@@ -305,7 +305,6 @@ async def test_silent_unauthenticated_calls_do_not_block_authenticated_calls(
     """This also covers unary methods, whose calls are counted before their message arrives."""
     monkeypatch.setattr(server, "CALLS_MAX", 4)
     monkeypatch.setattr(server, "STRANGERS_MAX", 2)
-    monkeypatch.setattr(server, "STRANGERS_MAX", 2)
     monkeypatch.setattr(standard, "STANDARD_MAX", 2)
     monkeypatch.setattr(server, "STANDARD_MAX", 2)
     monkeypatch.setattr(standard, "MESSAGE_S", 1.0)
