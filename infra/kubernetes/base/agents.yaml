@@ -21,6 +21,8 @@ spec:
           image: holdfast
           imagePullPolicy: IfNotPresent
           args: ["agent", "--config", "/etc/holdfast/holdfast.toml"]
+          envFrom:
+            - configMapRef: {name: holdfast-agent-settings}
           ports:
             - {name: metrics, containerPort: 7003}
           # Ready means that the agent has reached a router. An update with a wrong URL or CA stops at the first machine.
@@ -43,7 +45,7 @@ spec:
             - {name: socket, mountPath: /run/holdfast}
       volumes:
         - name: settings
-          configMap: {name: holdfast-agent-settings}
+          configMap: {name: holdfast-settings}
         - name: authority
           configMap: {name: holdfast-authority}
         - name: socket

@@ -9,13 +9,16 @@ resources:
   - network.yaml
   - monitoring.yaml
   - ../../monitoring
-configMapGenerator: # one for each role, because a change restarts all pods that use it
+configMapGenerator: # a change restarts all pods that use the map, so each role also has its own
+  - name: holdfast-settings
+    files:
+      - holdfast.toml
   - name: holdfast-node-settings
-    files: [holdfast.toml=node.toml]
+    envs: [node.env]
   - name: holdfast-router-settings
-    files: [holdfast.toml=router.toml]
+    envs: [router.env]
   - name: holdfast-agent-settings
-    files: [holdfast.toml=agent.toml]
+    envs: [agent.env]
 images:
   - name: holdfast
     newTag: latest

@@ -67,6 +67,8 @@ spec:
           image: holdfast
           imagePullPolicy: IfNotPresent
           args: ["node", "run", "--config", "/etc/holdfast/holdfast.toml"]
+          envFrom:
+            - configMapRef: {name: holdfast-node-settings}
           env:
             - name: POD
               valueFrom:
@@ -92,7 +94,7 @@ spec:
             - {name: join, mountPath: /join}
       volumes:
         - name: settings
-          configMap: {name: holdfast-node-settings}
+          configMap: {name: holdfast-settings}
         - name: tls
           secret: {secretName: holdfast-node-tls, defaultMode: 0440}
         - name: join

@@ -42,6 +42,8 @@ spec:
           image: holdfast
           imagePullPolicy: IfNotPresent
           args: ["router", "--config", "/etc/holdfast/holdfast.toml"]
+          envFrom:
+            - configMapRef: {name: holdfast-router-settings}
           ports:
             - {name: sdk, containerPort: 8420}
             - {name: http, containerPort: 8421}
@@ -70,7 +72,7 @@ spec:
             - {name: tls, mountPath: /tls}
       volumes:
         - name: settings
-          configMap: {name: holdfast-router-settings}
+          configMap: {name: holdfast-settings}
         - name: formation
           secret: {secretName: holdfast-formation, defaultMode: 0440}
         - name: tls

@@ -76,7 +76,7 @@ class Pods:
         spec = pod_spec(pod)
         (container,) = spec["containers"]
         (self.root / f"{pod}-settings").mkdir(exist_ok=True)
-        settings = self._local((BASE / f"{container['name']}.toml").read_text(), pod, container)
+        settings = self._local((BASE / "holdfast.toml").read_text(), pod, container)
         (self.root / f"{pod}-settings" / "holdfast.toml").write_text(settings)
         inits = [each for each in spec.get("initContainers", ()) if pod in NODES]
         commands = [[self._local(word, pod, each) for word in each["command"]] for each in inits]
@@ -110,7 +110,7 @@ class Pods:
     def _volume(self, pod: str, name: str) -> Path:
         volume = next((each for each in pod_spec(pod)["volumes"] if each["name"] == name), {})
         source = volume.get("secret", {}).get("secretName") or volume.get("configMap", {}).get("name")
-        return self.root / (f"{pod}-settings" if name == "settings" else source or pod)
+        return self.root / (f"{pod}-settings" if source == "holdfast-settings" else source or pod)
 
     def is_ready(self, pod: str) -> bool:
         """Run the readiness probe of a node."""

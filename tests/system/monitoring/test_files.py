@@ -8,7 +8,6 @@ import os
 import re
 import shutil
 import subprocess
-import tomllib
 from pathlib import Path
 from typing import Any
 
@@ -53,14 +52,28 @@ def test_kubernetes_manifests_are_valid_and_include_monitoring(folder: str, tmp_
 
 
 @needs("kustomize")
-def test_each_kubernetes_workload_has_a_readiness_probe_and_only_its_own_settings() -> None:
-    built = output_of("kustomize", "build", INFRA / "kubernetes" / "base")
-    maps = of_kind(built, "ConfigMap")
-    for name, workload in of_kind(built, "StatefulSet", "Deployment", "DaemonSet").items():
-        pod = workload["spec"]["template"]["spec"]
-        settings = next(maps[each["configMap"]["name"]] for each in pod["volumes"] if each["name"] == "settings")
-        assert tomllib.loads(settings["data"]["holdfast.toml"]).keys() == {name.removeprefix("holdfast-")}
-        assert "readinessProbe" in pod["containers"][0]
+@pytest.mark.parametrize(
+    ("name", "behavior", "literal", "roles"),
+    [
+        ("holdfast-settings", "replace", "holdfast.toml=[node]", ["agent", "node", "router"]),
+        ("holdfast-node-settings", "merge", "HOLDFAST_NODE_LOG_LEVEL=debug", ["node"]),
+        ("holdfast-router-settings", "merge", "HOLDFAST_ROUTER_RESP=0.0.0.0:8423", ["router"]),
+        ("holdfast-agent-settings", "merge", "HOLDFAST_AGENT_LOG_LEVEL=debug", ["agent"]),
+    ],
+)
+def test_overlay_of_settings_restarts_only_their_roles_and_each_has_a_probe(
+    name: str, behavior: str, literal: str, roles: list[str], tmp_path: Path
+) -> None:
+    base = INFRA / "kubernetes" / "base"
+    generator = {"name": name, "behavior": behavior, "literals": [literal]}
+    overlay = {"resources": [os.path.relpath(base, tmp_path)], "configMapGenerator": [generator]}
+    (tmp_path / "kustomization.yaml").write_text(json.dumps(overlay))
+    before, after = (
+        of_kind(output_of("kustomize", "build", folder), "StatefulSet", "Deployment", "DaemonSet")
+        for folder in (base, tmp_path)
+    )
+    assert sorted(each.removeprefix("holdfast-") for each in after if after[each] != before[each]) == roles
+    assert all("readinessProbe" in each["spec"]["template"]["spec"]["containers"][0] for each in after.values())
 
 
 @needs("docker-compose")
