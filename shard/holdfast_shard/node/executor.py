@@ -88,13 +88,13 @@ class StepExecutor:
         now: Callable[[], float],
         *,
         keeps_leaders: bool,
-        eligibility: Eligibility,
+        eligibility: Eligibility | None = None,
         zone: str = "",
     ) -> None:
         self._node = node
         self._engine = engine
         self._keeper = keeper
-        self._eligibility = eligibility
+        self._eligibility = eligibility or Eligibility(engine.host.replicas, set, now)
         self._zone = zone
         self._now = now
         self.keeps_leaders = keeps_leaders
