@@ -79,6 +79,18 @@ def test_restarted_node_is_ready_only_when_the_router_reaches_it() -> None:
         assert scene.is_ready_within(10, scene.nodes[2])
 
 
+@pytest.mark.parametrize("is_silent", [False, True])
+def test_nodes_stay_ready_when_the_only_router_fails(is_silent: bool) -> None:
+    with started(1, FAR) as scene:
+        scene.within(2)
+        if is_silent:
+            for node in scene.nodes:
+                scene.cut("router1", node.host)
+        else:
+            scene.routers[0].terminate()
+        assert not scene.within(7, lambda: any(each.node.eligibility.why_unreached() for each in scene.nodes))
+
+
 @pytest.mark.long
 def test_one_router_of_two_delays_a_rolling_restart_only_at_its_last_node_and_not_for_ever() -> None:
     with started(2) as scene:

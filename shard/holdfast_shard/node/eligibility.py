@@ -30,6 +30,9 @@ REFRESH_S: Final = 0.5
 UNREACHED_S: Final = 5.0
 """The time for which a node must lack most routers before it hands over its groups. A router that starts or fails does
 not connect to or disconnect from all nodes at the same moment."""
+LOST_ROUTER_S: Final = 2.5
+"""The time for which a router that has disconnected still counts for readiness. If it has failed, the peers report that
+meanwhile. Each node would otherwise conclude that it alone has lost the router."""
 STALE_DNS_S: Final = 40.0
 """The time after its start for which a node waits for a single router. A name server may repeat the node's previous
 address for 30 s."""
@@ -95,6 +98,8 @@ class Eligibility:
         self._routers = routers
         self._now = now
         self._started_at = self._reached_at = now()
+        self._recent_routers: dict[str, float] = {}
+        """The time at which each router was last seen connected, for ``LOST_ROUTER_S``."""
         self._links: dict[int, Connection] = {}
         self._sent: dict[int, PeerState] = {}
         self._peers: dict[int, PeerState] = {}
@@ -107,7 +112,8 @@ class Eligibility:
 
     def why_unreached(self) -> str:
         """Return why too few routers reach this node, or an empty string."""
-        return self._compare_routers(is_starting=self.uptime_s < STALE_DNS_S)
+        own = {*self._routers(), *self._recent_routers}
+        return self._compare_routers(own, is_starting=self.uptime_s < STALE_DNS_S)
 
     def obstacles(self) -> dict[int, str]:
         """Return for each group why this node may not lead it, or an empty string if it may."""
@@ -136,18 +142,21 @@ class Eligibility:
     async def run(self) -> None:
         """Keep the peers and ``must_hand_over`` up to date until the task is cancelled."""
         while True:
-            why = self._compare_routers(is_starting=False)
+            now, routers = self._now(), self._routers()
+            recent = {router: at for router, at in self._recent_routers.items() if now - at < LOST_ROUTER_S}
+            self._recent_routers = recent | dict.fromkeys(routers, now)
+            why = self._compare_routers(routers, is_starting=False)
             if not why:
-                self._reached_at, self.must_hand_over = self._now(), False
-            elif not self.must_hand_over and self._now() - self._reached_at >= UNREACHED_S:
+                self._reached_at, self.must_hand_over = now, False
+            elif not self.must_hand_over and now - self._reached_at >= UNREACHED_S:
                 self.must_hand_over = True
                 log.warning("routers do not reach this node", extra={"why": f"the node {why}"})
             self._publish()
             await asyncio.sleep(REFRESH_S)
 
-    def _compare_routers(self, *, is_starting: bool) -> str:
+    def _compare_routers(self, own: Collection[str], *, is_starting: bool) -> str:
         peers = [state.routers for state in self._peers.values()]
-        return why_unreached(self._routers(), peers, is_starting=is_starting)
+        return why_unreached(own, peers, is_starting=is_starting)
 
     def _own_state(self) -> PeerState:
         return PeerState(
