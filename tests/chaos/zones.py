@@ -29,6 +29,8 @@ from .zone_faults import ZONE_FAULTS, ZoneFault, wait_until
 
 ATTEMPTS: Final = 3
 """The most runs of a fault, which is repeated if a lock was lost on a starved machine."""
+AFTER_MOVE_S: Final = 3.0
+"""The time that guarantee 8 assumes between a planned move of a leader and a fault."""
 
 
 def check_zones(directory: Path, names: Iterable[str], round_trip_ms: float, megabits: float) -> dict[str, Keeping]:
@@ -94,7 +96,8 @@ def _leader_in(cluster: ZonedCluster, zone: str) -> Iterator[None]:
             await admin.set_cluster(leader_zone=wanted)
 
     asyncio.run(prefer(zone))
-    wait_until(lambda: zone in _leading_zones(cluster), f"a leader in zone {zone}")
+    wait_until(lambda: set(_leading_zones(cluster)) == {zone}, f"all leaders in zone {zone}")
+    time.sleep(AFTER_MOVE_S)
     yield
     asyncio.run(prefer(""))
 

@@ -51,7 +51,8 @@ spec:
             - {name: resp, containerPort: 8423}
           readinessProbe:
             httpGet: {path: /readyz, port: http, scheme: HTTPS}
-            periodSeconds: 5
+            periodSeconds: 1
+            timeoutSeconds: 3
           livenessProbe:
             httpGet: {path: /healthz, port: http, scheme: HTTPS}
             periodSeconds: 10
