@@ -143,10 +143,10 @@ class Call:
             action = "determine the holder of" if kind >= FIRST_READ else "change"
             self._fail(not_served(f"could not {action} lock {self._name!r}", self._core.timeout_ms, detail))
         else:
-            settle(self._waiter, self.result(status, token, deadline_ms, detail, seq, sent_ms))
+            settle(self._waiter, self.result(status, token, deadline_ms, detail, sent_ms, seq))
             self._leave_order()
 
-    def result(self, status: int, token: int, deadline_ms: int, detail: Any, seq: int, sent_ms: float) -> object:
+    def result(self, status: int, token: int, deadline_ms: int, detail: Any, sent_ms: float, seq: int = 0) -> object:
         """Build the waiter's result from the group's response."""
         return (status, token, detail)
 
@@ -207,6 +207,8 @@ class LeaseCall(Call):
 
     __slots__ = ()
 
-    def result(self, status: int, token: int, deadline_ms: int, detail: Any, seq: int, sent_ms: float) -> LeaseAnswer:
+    def result(
+        self, status: int, token: int, deadline_ms: int, detail: Any, sent_ms: float, seq: int = 0
+    ) -> LeaseAnswer:
         until_ms = valid_until(sent_ms, deadline_ms) if deadline_ms else 0.0
         return LeaseAnswer(status, token, until_ms, detail, seq)

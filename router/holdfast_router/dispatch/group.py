@@ -245,16 +245,16 @@ class GroupDispatch:
         # Only writes wait for each other, because reads need no log entry.
         while not self._writes.is_collecting(now):
             self.is_delaying = self._writes.is_delaying(now)
-            if self.is_delaying or not (batches := self._writes.gather(now)):
+            if self.is_delaying or not (batches := self._writes.gather(now=now)):
                 break
             self._send(_OPS, batches, now)
-        while batches := self._reads.gather(now):
+        while batches := self._reads.gather(now=now):
             self._send(_READ, batches, now)
 
     def _probe(self, now: float) -> None:
         """Send a single batch to find out whether the node has become the leader again. The other batches wait."""
         for kind, queue in self.send_queues.items():
-            if not self._in_flight and (batches := queue.gather(now, batches_max=1)):
+            if not self._in_flight and (batches := queue.gather(batches_max=1, now=now)):
                 self._send(kind, batches, now)
 
     def _send(self, kind: int, batches: list[PendingBatch], now: float) -> None:
