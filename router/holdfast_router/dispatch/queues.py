@@ -145,7 +145,7 @@ class SendQueue:
             and (self.latest is None or now - self.latest.at >= gap_s)
         )
 
-    def gather(self, batches_max: int = BATCHES_PER_GROUP_REQUEST_MAX, now: float = -inf) -> list[PendingBatch]:
+    def gather(self, batches_max: int = BATCHES_PER_GROUP_REQUEST_MAX, now: float = 0.0) -> list[PendingBatch]:
         """Remove and return the batches for the next group request. The list is empty if nothing can be sent now."""
         batches: list[PendingBatch] = []
         waiting = self._others.waiting + self._priority.waiting
