@@ -57,11 +57,13 @@ class _Tenure:
         if not self._ask.believed:
             self._check_loss()
             return
-        now = self._world.now
-        if not self._excuse(self._since, now):
+        if not self._excuse(self._since, self._world.now):
             self._world.count(COVERED)
+        self._count_survived()
+
+    def _count_survived(self) -> None:
         for at in self._conditions.events:
-            if self._since < at < now - self._ttl_s and not self._excuse(at, at):
+            if self._since < at < self._world.now - self._ttl_s and not self._excuse(at, at):
                 self._world.count(SURVIVED)
 
     def _check_loss(self) -> None:
@@ -72,6 +74,7 @@ class _Tenure:
         if excuse := self._excuse(now - self._ttl_s, now):
             self._world.note(f"{text}: {excuse}")
             self._world.count(f"{EXCUSED}, {excuse}")
+            self._count_survived()
         else:
             last = max(self._conditions.events, default=0.0)
             self._watch.violate(RULE, f"{text}, {now - last:.1f} s after the last fault or repair")

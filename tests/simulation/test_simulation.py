@@ -26,6 +26,8 @@ SHORT = 5
 """A seed whose run takes half as long as most."""
 WITH_RECIPES = (38, 41, 67)
 """Three seeds that together use all recipes."""
+WITH_DISTANCE = (1_000_007, 1_000_010)
+"""A seed with dense faults, and one with spaced faults."""
 
 
 @pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(1, 8))])
@@ -55,6 +57,11 @@ def test_acquire_ends_in_time_although_it_has_waited_for_a_lazy_release() -> Non
 
 
 @pytest.mark.long
+def test_simulated_zones_violate_no_guarantee() -> None:
+    assert first_failure(WITH_DISTANCE) is None
+
+
+@pytest.mark.long
 def test_simulated_recipes_violate_no_guarantee() -> None:
     assert {recipe for seed in WITH_RECIPES for recipe in make_plan(seed).recipes} == set(RECIPE_STEPS)
     assert first_failure(WITH_RECIPES) is None
@@ -63,7 +70,11 @@ def test_simulated_recipes_violate_no_guarantee() -> None:
 @pytest.mark.long
 @pytest.mark.parametrize(
     "seed",
-    [WITH_RECIPES[0], CHANGES_FROM, *(pytest.param(n, marks=pytest.mark.soak) for n in (SHORT, *WITH_RECIPES[1:]))],
+    [
+        WITH_RECIPES[0],
+        CHANGES_FROM,
+        *(pytest.param(n, marks=pytest.mark.soak) for n in (SHORT, *WITH_RECIPES[1:], *WITH_DISTANCE)),
+    ],
 )
 def test_same_seed_produces_same_trace_regardless_of_hash_seed(seed: int) -> None:
     traces = set()
@@ -82,7 +93,7 @@ def test_same_seed_produces_same_trace_regardless_of_hash_seed(seed: int) -> Non
 
 @pytest.mark.long
 def test_search_resumes_after_the_last_seed_and_reports_the_states_it_reached() -> None:
-    first = 7_000_000
+    first = 700_000
     saved = progress.FOLDER / f"sim-{first}.json"
     saved.unlink(missing_ok=True)
     command = [sys.executable, "-m", "tests.simulation", "many", "--first", str(first), "--jobs", "1", "--seeds"]
