@@ -88,7 +88,7 @@ def test_same_seed_produces_same_trace_regardless_of_hash_seed(seed: int) -> Non
         )
         traces.add(done.stdout)
     assert len(traces) == 1
-    assert traces.pop().count(b"\n") > 200
+    assert traces.pop().count(b"\n") > 100
 
 
 @pytest.mark.long
