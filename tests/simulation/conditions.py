@@ -51,10 +51,10 @@ class State:
             if all(self._linked(*pair) for pair in combinations(majority, 2)):
                 yield from majority
 
-    def reaches(self, client: ClientMachine, group: int) -> bool:
-        """Return whether one of the client's routers reaches a member of the group's connected majority."""
+    def useful_routers(self, client: ClientMachine, group: int) -> list[RouterMachine]:
+        """Return the client's routers through which it reaches a member of the group's connected majority."""
         routers = [router for router in client.routers if self.servers.get(router) and self._linked(client, router)]
-        return any(self._linked(router, node) for node in self._connected_majority(group) for router in routers)
+        return [each for each in routers if any(self._linked(each, node) for node in self._connected_majority(group))]
 
 
 class Conditions:
@@ -125,6 +125,6 @@ class Conditions:
         for state in self.states(start, end):
             if state.is_slow:
                 return "slow link"
-            if not all(state.reaches(client, group) for group in groups if group in state.voters):
+            if not all(state.useful_routers(client, group) for group in groups if group in state.voters):
                 return "no path to a majority"
         return ""

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import itertools
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterator
 from typing import TYPE_CHECKING
 
 from holdfast.v1 import sessions_pb2 as pb
@@ -32,6 +32,7 @@ class _Renewer:
 
     def __init__(self, application: Applier, lease: Lease, step: Step) -> None:
         self._world = application.watch.world
+        self._watch = application.watch
         self._machine = application.machine
         self._lease = lease
         self._step = step
@@ -48,8 +49,8 @@ class _Renewer:
     async def follow(self, use: Callable[[RouterMachine], Awaitable[None]]) -> None:
         """Call ``use`` with each router in turn."""
         routers = itertools.cycle(self._machine.routers)
+        router = next(routers)
         while self._lease.remaining():
-            router = next(routers)
             try:
                 async with asyncio.timeout(None) as self._timeout:
                     self._allow(RESPONSE_S)
@@ -57,6 +58,18 @@ class _Renewer:
             except (TimeoutError, NoAnswer, Refused) as error:
                 self._world.note(f"{self._machine.host} cannot renew {self._step.name} at {router.host}: {error!r}")
                 await asyncio.sleep(0 if isinstance(error, TimeoutError) else RETRY_S)
+            router = self._next_router(routers)
+
+    def _next_router(self, routers: Iterator[RouterMachine]) -> RouterMachine:
+        """Return the router for a retry.
+
+        If several routers have failed, the guarantee requires retrying at all of them at once. Only a request that has
+        a path to the group is simulated then.
+        """
+        state = next(self._watch.conditions.states(self._world.now, self._world.now))
+        useful = state.useful_routers(self._machine, self._watch.group_of(self._step.name))
+        is_parallel = 0 < len(useful) < len(self._machine.routers) - 1
+        return next(router for router in routers if router in useful or not is_parallel)
 
     async def repeat(self, renew: Callable[[RouterMachine], Awaitable[None]]) -> None:
         """Call ``renew`` whenever a third of the TTL has passed."""
