@@ -95,7 +95,7 @@ class ClientListener:
         serves_holders: Callable[[], bool],
         signing_key_of: Callable[[int], bytes],
         roles: Callable[[], list[GroupRole]],
-        unserved: Callable[[], list[int]],
+        unserved: Callable[[], list[int]] = list,
         on_batch: _OnBatch,
         on_watch: Callable[[ClientConnection, int, int, bytes], None],
         on_status: Callable[[ClientConnection, int], None],
