@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import random
 import statistics
 import time
 from collections.abc import Awaitable, Callable
@@ -184,11 +185,11 @@ async def test_lock_held_by_another_tenant_reads_as_free(service: Service) -> No
 async def test_reading_a_lock_held_by_another_tenant_takes_as_long_as_reading_a_free_lock(two: Two) -> None:
     times: dict[str, list[float]] = {"taken": [], ABSENT: []}
     async with two.mine.lock("taken"):
-        for _ in range(300):
-            for name, seen in times.items():
-                began = time.perf_counter()
-                await two.theirs.get(name)
-                seen.append(time.perf_counter() - began)
+        # Strict alternation could fall into step with the scheduler of a busy machine.
+        for name in random.Random(0).sample([*times] * 500, 1000):
+            began = time.perf_counter()
+            await two.theirs.get(name)
+            times[name].append(time.perf_counter() - began)
     ratio = statistics.median(times["taken"]) / statistics.median(times[ABSENT])
     assert 0.75 < ratio < 1.33
 
