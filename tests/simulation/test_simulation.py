@@ -21,6 +21,7 @@ from tests.simulation.run import Verdict, run
 from tests.simulation.search import first_failure
 from tests.simulation.seeds import CHANGES_FROM, make_plan
 from tests.simulation.shrink import shrink
+from tests.simulation.zone_plans import is_spaced
 
 SHORT = 5
 """A seed whose run takes half as long as most."""
@@ -88,7 +89,7 @@ def test_same_seed_produces_same_trace_regardless_of_hash_seed(seed: int) -> Non
         )
         traces.add(done.stdout)
     assert len(traces) == 1
-    assert traces.pop().count(b"\n") > 100
+    assert traces.pop().count(b"\n") > (100 if is_spaced(seed) else 200)  # Spaced runs make few calls.
 
 
 @pytest.mark.long
