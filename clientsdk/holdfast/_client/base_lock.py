@@ -17,7 +17,8 @@ from typing import TYPE_CHECKING, Any, ClassVar, Final, Literal, Protocol, Self,
 
 import msgspec
 
-from holdfast._util.arguments import Seconds, ttl_ms_of
+from holdfast._util.arguments import Seconds, max_duration_ms_of, ttl_ms_of
+from holdfast.core.duration import DurationLimit
 from holdfast.core.lock import HELD, IDLE, LOST, RELEASING, Hold, SessionOfLocks
 from holdfast.core.runtime import Waiter
 from holdfast.errors import AlreadyHeld, InvalidArgument, LockLost, LockTimeout, NotHeld, OutcomeUnknown, Rejected
@@ -75,7 +76,7 @@ class BaseLock(Shared[Taker]):
 
     __slots__ = (
         "__weakref__", "_asks", "_callbacks", "_granted_ms", "_hold", "_is_lazy", "_is_named", "_is_new", "_link",
-        "_lost", "_released_by_id", "_wait_ms",
+        "_lost", "_max_duration_ms", "_released_by_id", "_wait_ms",
     )  # fmt: skip
 
     _public_module: ClassVar[str]
@@ -102,6 +103,7 @@ class BaseLock(Shared[Taker]):
         """Whether a plain lock has never been asked to acquire, so that it has no earlier state to check or reset."""
         self._link = link
         self._wait_ms = wait_ms
+        self._max_duration_ms = 0
         self._hold = link.hold(link.core, name, ttl_ms, wait_ms, options, session, bool(renew))
         self._lost: Any = None
         """The ``lost`` signal or event of the subclass, created on first use."""
@@ -169,6 +171,8 @@ class BaseLock(Shared[Taker]):
             self._callbacks = []
         other = self._copy()
         other._callbacks = self._callbacks
+        if self._max_duration_ms:
+            other._limited_to(self._max_duration_ms / 1000)
         return other
 
     def _add_callback(self, callback: LostCallback) -> None:
@@ -239,6 +243,13 @@ class BaseLock(Shared[Taker]):
         :meta private:
         """
         self._hold.limit_silence(max_hold_ms)
+
+    def _limited_to(self, max_duration: Seconds | None) -> Self:
+        """Set the ``max_duration`` of a new lock object, and return the object."""
+        if max_duration is not None:
+            self._max_duration_ms = max_duration_ms_of(max_duration)
+            self._is_new = False  # Only ``take`` starts the limit.
+        return self
 
     # The caller's grant.
 
@@ -316,6 +327,8 @@ class BaseLock(Shared[Taker]):
         if hold.state is LOST or hold.reason:
             return LockLost(hold.name, hold.token, hold.reason, hold.text)
         if hold.state is HELD:
+            if (duration := hold.duration) is not None and duration.until_ms <= hold.core.clock():
+                return LockLost(hold.name, hold.token, Reason.EXPIRED, duration.text)
             return LockLost(hold.name, hold.token, Reason.EXPIRED, "the lease could not be renewed in time")
         return NotHeld(f"lock {hold.name!r} is not held")
 
@@ -367,6 +380,11 @@ class BaseLock(Shared[Taker]):
             raise
         if hold.until_ms <= core.clock():
             raise self._lost_at_once()
+        if self._max_duration_ms:
+            self._limit_duration(DurationLimit(core.clock(), self._max_duration_ms))
+
+    def _limit_duration(self, duration: DurationLimit) -> None:
+        self._hold.limit_duration(duration)
 
     def _withdraw(self, hold: BackendHold, error: BaseException) -> None:
         """Clean up after an acquire that has failed or was interrupted."""

@@ -22,18 +22,19 @@ import warnings
 import weakref
 from collections.abc import Callable, Coroutine
 from contextvars import Context, ContextVar
-from functools import partial, wraps
+from functools import partial
 from itertools import islice
 from pathlib import Path
 from sys import _getframe
 from types import FrameType, FunctionType, TracebackType
 from typing import TYPE_CHECKING, Any, Final, ParamSpec, Self, TypeVar, cast, overload
 
+from holdfast._client.decorators import locked_coroutine_function
 from holdfast._client.signals import Signal
 from holdfast._util.arguments import Seconds, wait_ms_of_call
 from holdfast.core.lock import IDLE, LOST, RELEASING, SessionOfLocks
 from holdfast.core.session import SessionCore
-from holdfast.errors import AlreadyHeld, HoldfastError, InvalidArgument, LockLost, LockTimeout
+from holdfast.errors import AlreadyHeld, HoldfastError, LockLost, LockTimeout
 from holdfast.protocol.frames import Mode, Options, Reason
 
 from .base_lock import BaseLock, LostCallback
@@ -436,15 +437,7 @@ class Lock(BaseLock[_Task]):
         Raises:
             InvalidArgument: If ``work`` is not a coroutine function.
         """
-        if not inspect.iscoroutinefunction(work):
-            raise InvalidArgument("an asyncio lock only decorates coroutine functions: use holdfast.sync for others")
-
-        @wraps(work)
-        async def under_the_lock(*args: P.args, **kwargs: P.kwargs) -> T:
-            async with self:
-                return await work(*args, **kwargs)
-
-        return under_the_lock
+        return locked_coroutine_function(self, work)
 
     # async with.
 

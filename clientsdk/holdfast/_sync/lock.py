@@ -5,13 +5,13 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Callable, Coroutine
-from functools import partial, wraps
-from inspect import isasyncgenfunction, iscoroutinefunction, isgeneratorfunction
+from functools import partial
 from sys import _getframe
 from types import FrameType, TracebackType
 from typing import Any, ParamSpec, Self, TypeVar, overload
 
 from holdfast._client.base_lock import BaseLock, LostCallback
+from holdfast._client.decorators import locked_function
 from holdfast._sync.process import ProcessClient, ThreadLink
 from holdfast._util.arguments import Seconds, wait_ms_of_call
 from holdfast._util.blocks import Block, watch_block, watched
@@ -19,7 +19,7 @@ from holdfast._util.clock import boottime_ms
 from holdfast._util.process_id import this_process
 from holdfast.core.backend import BackendHold
 from holdfast.core.lock import IDLE, SessionOfLocks
-from holdfast.errors import AlreadyHeld, HoldfastError, InvalidArgument, LockTimeout, Unavailable
+from holdfast.errors import AlreadyHeld, HoldfastError, LockTimeout, Unavailable
 from holdfast.protocol.frames import Reason
 from holdfast.protocol.limits import WAIT_MS_MAX
 
@@ -424,14 +424,7 @@ class Lock(BaseLock[threading.Thread]):
         Raises:
             InvalidArgument: If ``work`` is a generator or coroutine function, whose body would run after the release.
         """
-        check_runs_when_called(work)
-
-        @wraps(work)
-        def under_the_lock(*args: P.args, **kwargs: P.kwargs) -> T:
-            with self:
-                return work(*args, **kwargs)
-
-        return under_the_lock
+        return locked_function(self, work)
 
     def __enter__(self) -> Self:
         block = watch_block(self)  # first, because other greenlets may run during the next steps
@@ -506,12 +499,3 @@ class Lock(BaseLock[threading.Thread]):
                 self._take_back(self)
         finally:
             self._block, self.in_block = None, False
-
-
-def check_runs_when_called(work: Callable[..., object]) -> None:
-    """Refuse to decorate a generator or coroutine function, whose body would run after the lock is released."""
-    if isgeneratorfunction(work) or iscoroutinefunction(work) or isasyncgenfunction(work):
-        raise InvalidArgument(
-            "cannot decorate a generator or coroutine function, because its body would run without the lock: "
-            "use 'with lock' inside a generator, or a lock from holdfast.connect() for a coroutine function"
-        )

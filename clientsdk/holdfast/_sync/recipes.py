@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Callable, Iterator
-from functools import partial, wraps
+from functools import partial
 from typing import ParamSpec, TypeVar
 
+from holdfast._client.decorators import locked_function
 from holdfast._client.recipes import election
 from holdfast._client.recipes.base import RecipeSteps
 from holdfast._client.recipes.claims import ClaimSteps
@@ -16,9 +17,8 @@ from holdfast._client.recipes.sigterm import exit_on_sigterm
 from holdfast._sync.process import ProcessClient
 from holdfast._transport.blocking import BlockingLink
 from holdfast._util.arguments import Seconds
-from holdfast.errors import NotDue
 
-from .lock import Lock, check_runs_when_called
+from .lock import Lock
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -64,21 +64,7 @@ class Once(OnceSteps, _Recipe):
         Raises:
             InvalidArgument: If ``work`` is a generator or coroutine function, whose body would run after the release.
         """
-        check_runs_when_called(work)
-
-        @wraps(work)
-        def if_due(*args: P.args, **kwargs: P.kwargs) -> T | None:
-            has_begun = False
-            try:
-                with self:
-                    has_begun = True
-                    return work(*args, **kwargs)
-            except NotDue:
-                if has_begun:
-                    raise  # another job, called by this one, was not due
-                return None
-
-        return if_due
+        return locked_function(self, work)
 
 
 class Claim(ClaimSteps, _Recipe):

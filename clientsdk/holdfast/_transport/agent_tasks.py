@@ -85,9 +85,13 @@ class TaskHold(AgentHold):
 
     @property
     def until_ms(self) -> float:
-        return self.deadline_ms if self.state is HELD and not self.core.closed else 0.0
+        if self.state is not HELD or self.core.closed:
+            return 0.0
+        return self.deadline_ms if self.duration is None else self._limited_deadline_ms
 
     def check_clock(self) -> None:
+        if self.duration is not None:
+            self.check_duration()
         if self.deadline_ms <= self.core.clock() and not self.core.closed:
             self.expire()
 

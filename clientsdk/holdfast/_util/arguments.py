@@ -39,6 +39,8 @@ Release = Literal["eager", "lazy"]
 EVERY_S_MIN: Final = 0.1
 EVERY_S_MAX: Final = 366 * 24 * 3600
 """The longest window of ``once``. ``EVERY_S_MIN`` is the shortest."""
+MAX_DURATION_S_MIN: Final = 0.1
+MAX_DURATION_S_MAX: Final = 366 * 24 * 3600
 
 _TTL_S_MIN: Final = TTL_MS_MIN / 1000
 _TTL_S_MAX: Final = TTL_MS_MAX / 1000
@@ -76,6 +78,10 @@ def ttl_ms_of(ttl: Seconds) -> int:
 
 def max_hold_ms_of(max_hold: Seconds) -> int:
     return round(_seconds_of(max_hold, "max_hold", 1, MAX_HOLD_MS_MAX / 1000) * 1000)
+
+
+def max_duration_ms_of(max_duration: Seconds) -> int:
+    return round(_seconds_of(max_duration, "max_duration", MAX_DURATION_S_MIN, MAX_DURATION_S_MAX, "None or ") * 1000)
 
 
 def every_ms_of(every: Seconds) -> int:

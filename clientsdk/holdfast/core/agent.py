@@ -336,7 +336,9 @@ class AgentCore:
         self._wake(due_ms)
 
     def schedule(self, hold: AgentHold) -> None:
-        """Wake the timer in time for the hold's next refresh or its expiry."""
+        """Wake the timer in time for the hold's next refresh, its expiry or its duration limit."""
+        if (duration := hold.duration) is not None:
+            self._wake(duration.until_ms)
         self._wake(min(hold.refresh_ms, hold.expiry_ms) if self.is_watched else hold.refresh_ms)
 
     def _wake(self, due_ms: float) -> None:
@@ -359,8 +361,11 @@ class AgentCore:
         due_ms = self._timers[0][0] if self._timers else inf
         needs_refresh = False
         for hold in [*self.held.values()]:
+            hold.check_duration()
             if hold.state is not HELD:
                 continue
+            if (duration := hold.duration) is not None:
+                due_ms = min(due_ms, duration.until_ms)
             if hold.refreshing_ms != inf:
                 hold.refreshing_ms = now_ms if has_stalled else hold.refreshing_ms
             elif hold.refresh_ms <= now_ms or (hold.renews and hold.in_doubt):

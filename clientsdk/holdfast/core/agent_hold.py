@@ -26,6 +26,7 @@ from holdfast.protocol.limits import WAIT_MS_MAX
 from .agent_pool import RETRY_MS, AgentPool, ConnectionLost, NotHeard, Releasing, Step, Way
 from .backend import Backend
 from .call import Nobody
+from .duration import DurationLimit
 from .lease import NO_REASON
 from .lock import ASKED, HELD, IDLE, LOST, RELEASING, Listener, SessionOfLocks, State
 from .runtime import Waiter, fail, settle
@@ -86,9 +87,9 @@ class AgentHold:
 
     __slots__ = (
         "__weakref__", "_alive_ms", "_asked_ms", "_id", "_listener", "_look_ms", "_max_hold_ms", "_quiet_ms",
-        "_releases_later", "_reserve_ms", "_waiter", "_way", "core", "deadline_ms", "is_released", "name", "options",
-        "reason", "refresh_ms", "refreshing_ms", "renews", "session", "state", "text", "token", "trace", "ttl_ms",
-        "wait_ms",
+        "_releases_later", "_reserve_ms", "_waiter", "_way", "core", "deadline_ms", "duration", "is_released", "name",
+        "options", "reason", "refresh_ms", "refreshing_ms", "renews", "session", "state", "text", "token", "trace",
+        "ttl_ms", "wait_ms",
     )  # fmt: skip
 
     def __init__(
@@ -113,6 +114,7 @@ class AgentHold:
         self.reason: Reason = NO_REASON
         self.text = ""
         self.trace: TraceContext | None = None
+        self.duration: DurationLimit | None = None
         self.deadline_ms = 0.0
         """The time until which the process may rely on the lock, as last reported by the agent."""
         self.refresh_ms = inf
@@ -150,6 +152,7 @@ class AgentHold:
             core.lost.pop((self.name, self.token), None)
             self.reason, self.text, self._releases_later = NO_REASON, "", False
         self._listener, self.token, self.is_released = listener, 0, False
+        self.duration = None
         self._id = core.new_id()
         self.state = ASKED
         core.asked.add(self)
@@ -229,7 +232,8 @@ class AgentHold:
         self.token, self._way, self._quiet_ms = held.token, way, asked_ms + (held.quiet_ms or 0)
         if held.quiet_ms is None:
             core.pool.ask_for_quiet_grants(way)
-        self._alive_ms, self._look_ms = asked_ms, asked_ms + held.remaining_ms * LOOK_AFTER
+        # Like the agent, count the silence from the grant: the wait for it may have been longer than max_hold.
+        self._alive_ms, self._look_ms = core.pool.read_ms, asked_ms + held.remaining_ms * LOOK_AFTER
         self.set_deadline(asked_ms, held.remaining_ms)
         core.asked.discard(self)
         self.state = HELD
@@ -314,7 +318,7 @@ class AgentHold:
         if self.state is not HELD:
             return 0.0
         if core.is_current(self._asked_ms, self._look_ms):
-            return self.deadline_ms
+            return self.deadline_ms if self.duration is None else self._limited_deadline_ms
         if core.closed:
             return 0.0
         core.pool.read_losses()
@@ -322,9 +326,30 @@ class AgentHold:
         if self.state is HELD and (now_ms >= self._look_ms or self.in_doubt):
             self._look_ms = now_ms + LOOK_AGAIN_MS
             core.start(self._look(None, self.token, LOOK_LIMIT_MS))
-        return self.deadline_ms if self.state is HELD else 0.0
+        return self._limited_deadline_ms if self.state is HELD else 0.0
+
+    @property
+    def _limited_deadline_ms(self) -> float:
+        duration = self.duration
+        return self.deadline_ms if duration is None else min(self.deadline_ms, duration.until_ms)
+
+    def limit_duration(self, duration: DurationLimit) -> None:
+        self.duration = duration
+        self.core.schedule(self)
+
+    def check_duration(self) -> None:
+        """End the grant if it has reached its limit."""
+        duration, core = self.duration, self.core
+        if duration is not None and self.state is HELD and duration.until_ms <= core.clock() and not core.closed:
+            duration.end(self)
+
+    def release_overdue(self, token: int) -> None:
+        if self.state is LOST and self.token == token:
+            self.core.release_later(self.name, token)
 
     def check_clock(self) -> None:
+        if self.duration is not None:
+            self.check_duration()
         core = self.core
         if self.state is not HELD or core.is_current(self._asked_ms, self.deadline_ms) or core.closed:
             return

@@ -14,6 +14,7 @@ from typing import Protocol
 
 from holdfast.protocol.frames import Options, Reason
 
+from .duration import DurationLimit
 from .lock import Listener, SessionOfLocks, State
 from .runtime import Waiter
 from .trace import TraceContext
@@ -106,6 +107,10 @@ class BackendHold(Protocol):
         """The time until which the lock is certainly held, or 0 if it is not held."""
 
     @property
+    def duration(self) -> DurationLimit | None:
+        """The limit of the held lock, if it has one."""
+
+    @property
     def in_doubt(self) -> bool:
         """Whether the machine may have been suspended since ``until_ms`` was computed."""
 
@@ -124,6 +129,9 @@ class BackendHold(Protocol):
 
     def limit_silence(self, max_hold_ms: int) -> None:
         """Set how long an agent renews the lock without a sign of life from this process."""
+
+    def limit_duration(self, duration: DurationLimit) -> None:
+        """Make the current grant end at the limit. Do nothing if the lock is not held."""
 
     def check_clock(self) -> None:
         """Detect a loss that no timer or message has reported yet."""

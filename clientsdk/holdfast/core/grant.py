@@ -16,6 +16,7 @@ from holdfast.protocol.levels import DELEGATING
 
 from .batch import Batch
 from .client import ClientCore
+from .duration import DurationLimit
 from .late_loss import TAKEN, LossQuery
 from .lease import ELSEWHERE_MS, NO_REASON, RELEASE, AbstractHold, GroupClient, Lease
 from .runtime import RETRY_MS_MAX, UNTIMED, Waiter, fail, settle
@@ -69,8 +70,8 @@ class Grant(AbstractHold):
     """The base class of :class:`holdfast.core.lock.Hold`, with the states HELD, LOST and RELEASING."""
 
     __slots__ = (
-        "_listener", "_released_from", "_waiter", "core", "group", "lease", "name", "options", "reason", "renews",
-        "seq", "state", "text", "token", "trace", "ttl_ms",
+        "_is_released", "_listener", "_released_from", "_waiter", "core", "duration", "group", "lease", "name",
+        "options", "reason", "renews", "seq", "state", "text", "token", "trace", "ttl_ms",
     )  # fmt: skip
 
     group: GroupClient
@@ -92,6 +93,9 @@ class Grant(AbstractHold):
         self.trace: TraceContext | None = None
         """The trace context that is sent with acquires and releases while it is set."""
         self.bucket = UNTIMED
+        self.duration: DurationLimit | None = None
+        self._is_released = False
+        """Whether the client has released the lost lock. A second release could end a session's reentrant hold."""
         self._listener: Listener | None = None
         """The listener, which is set only while the lock can be lost.
 
@@ -149,8 +153,11 @@ class Grant(AbstractHold):
     @property
     def until_ms(self) -> float:
         """The time on the client's clock until which the lock is certainly held, or 0 if it is not held."""
+        duration = self.duration  # Read it first, because the client's thread clears it at a loss.
         if self.state is not HELD or self.lease is None or self.core.closed:
             return 0.0
+        if duration is not None:
+            return min(self.lease.until_ms, duration.until_ms)
         return self.lease.until_ms
 
     @property
@@ -174,7 +181,27 @@ class Grant(AbstractHold):
     def check_clock(self) -> None:
         """Detect an expired lease whose timer has not fired yet."""
         if self.state is HELD and self.until_ms <= self.core.clock():
+            self.check_duration()
             self.lose(Reason.EXPIRED, "the lease could not be renewed in time")
+
+    def limit_duration(self, duration: DurationLimit) -> None:
+        if self.state is HELD:
+            self.duration = duration
+            self.core.waits.add(self, duration.until_ms)
+
+    def check_duration(self) -> None:
+        """End the grant if it has reached its limit, including a session's other reentrant holds of it."""
+        duration, lease = self.duration, self.lease
+        if duration is None or lease is None or self.core.closed or self.core.clock() < duration.until_ms:
+            return
+        for hold in lease.holds_of(self.token):
+            assert isinstance(hold, Grant)
+            duration.end(hold)
+
+    def release_overdue(self, token: int) -> None:
+        if self.state is LOST and self.token == token and not self._is_released:
+            self._is_released = True
+            self.release_grant()
 
     def leave_to_its_caller(self) -> None:
         """Stop managing the lock without releasing it. The caller that has the token now renews and releases it."""
@@ -195,6 +222,9 @@ class Grant(AbstractHold):
         Returning it makes compiled code free it only after the attribute has changed (ADR 7).
         """
         listener, self._listener = self._listener, None
+        if self.duration is not None:
+            self.duration = None
+            self.core.waits.discard(self)
         self._leave_lease()
         return listener
 
@@ -228,7 +258,9 @@ class Grant(AbstractHold):
         if self.state is LOST or (self.options is not None and self._may_be_duplicate):
             self.state = IDLE
             self._leave()
-            self.release_grant()
+            if not self._is_released:
+                self.release_grant()
+            self._is_released = False
             settle(waiter)
             return
         assert self.state is HELD

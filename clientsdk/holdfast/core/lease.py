@@ -148,7 +148,7 @@ class AbstractHold(Timed):
         raise NotImplementedError
 
     def wait_over(self) -> None:
-        """Handle the timer that fires when the caller's wait for the lock is over."""
+        """Handle the timer that fires when the caller's wait for the lock, or its ``max_duration``, is over."""
         raise NotImplementedError
 
 

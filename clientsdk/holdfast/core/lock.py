@@ -166,7 +166,7 @@ class Hold(Grant):
             self.limit_outage()
 
     def limit_outage(self) -> None:
-        if self.wait_ms and self._wait_until_ms != inf:
+        if self.wait_ms and self._wait_until_ms != inf and self.state is not HELD:
             self.core.waits.add(self, self._wait_until_ms)
 
     def issue(self, lease: int, wait_ms: int) -> None:
@@ -500,7 +500,8 @@ class Hold(Grant):
             self.ticket_ended(Reason(row.reason))
 
     def wait_over(self) -> None:
-        """Fail the acquire because the caller's wait is over and the service has not reported an outcome."""
+        """End a held lock at its duration limit, or fail an acquire whose wait is over without an outcome."""
+        self.check_duration()
         if self.core.now_ms < self._wait_until_ms:
             return  # The timer belongs to an earlier acquire.
         if self.state is not WAITING:
@@ -536,6 +537,7 @@ class Hold(Grant):
     def lease_ended(self, reason: Reason, text: str) -> None:
         """Handle the end of the lease under which this lock is held or awaited."""
         if self.state is HELD:
+            self.check_duration()
             self.lose(reason, text)
         elif self.state is WAITING:
             if self.session is None:

@@ -10,6 +10,7 @@ from holdfast._client.base_lock import BaseLock, LostCallback
 from holdfast._client.lock import Lock
 from holdfast._steps.base import Recipe, WaitLimit, names_of
 from holdfast._transport.base import Connector
+from holdfast.core.duration import DurationLimit
 from holdfast.core.finish import Finish, Record, Work, unrecorded
 from holdfast.core.lock import HELD, LOST, Hold
 from holdfast.core.runtime import Waiter
@@ -164,6 +165,12 @@ class RecipeSteps(BaseLock[Any], Recipe):
             raise
         finally:
             self._is_taking = False
+        if self._max_duration_ms:
+            self._limit_duration(DurationLimit(self._link.core.clock(), self._max_duration_ms))
+
+    def _limit_duration(self, duration: DurationLimit) -> None:
+        if not self._is_taking:  # The recipe's remaining steps must not use up the holder's time.
+            super()._limit_duration(duration)
 
     async def leave(self, *, lost_for_certain: bool = False) -> LockLost | NotHeld | None:
         self._check_unambiguous()

@@ -20,6 +20,7 @@ from holdfast._steps.base import WaitLimit, names_of
 from holdfast._steps.parallel import Attempt, Parallel, Pending, accepted
 from holdfast._transport.base import Connector
 from holdfast._util.arguments import Seconds, ttl_ms_of
+from holdfast.core.duration import DurationLimit
 from holdfast.core.lock import HELD, LOST, Hold
 from holdfast.core.read_channel import THROTTLE_BACKOFF_MS
 from holdfast.errors import (
@@ -171,6 +172,10 @@ class LockSetSteps(RecipeSteps):
         self._contended[self._names[0]] = self._link.core.clock() + CONTENDED_MS
 
     # Holding.
+
+    def _limit_duration(self, duration: DurationLimit) -> None:
+        for hold in self._holds:
+            hold.limit_duration(duration)
 
     @property
     def tokens(self) -> dict[str, int]:

@@ -2,20 +2,16 @@
 
 from __future__ import annotations
 
-import contextlib
-import inspect
 from collections.abc import Callable, Coroutine
-from functools import wraps
 from typing import Any, Final, ParamSpec, Self, TypeVar
 
+from holdfast._client.decorators import locked_coroutine_function
 from holdfast._steps.base import WaitLimit
 from holdfast._steps.once import Starting
 from holdfast._steps.windows import Windows
 from holdfast._transport.base import Connector
 from holdfast.errors import (
-    InvalidArgument,
     LockLost,
-    NotDue,
     NotHeld,
     OutcomeUnknown,
     Throttled,
@@ -174,16 +170,4 @@ class Once(OnceSteps, RecipeLock):
         Raises:
             InvalidArgument: If ``work`` is not a coroutine function.
         """
-        if not inspect.iscoroutinefunction(work):
-            raise InvalidArgument("an asyncio once() only decorates coroutine functions: use holdfast.sync for others")
-
-        @wraps(work)
-        async def if_due(*args: P.args, **kwargs: P.kwargs) -> T | None:
-            async with contextlib.AsyncExitStack() as stack:
-                try:
-                    await stack.enter_async_context(self)
-                except NotDue:
-                    return None
-                return await work(*args, **kwargs)
-
-        return if_due
+        return locked_coroutine_function(self, work)
