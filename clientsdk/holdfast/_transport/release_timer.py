@@ -27,6 +27,7 @@ from holdfast.core.lock import LazyRelease
 from holdfast.errors import HoldfastError
 from holdfast.protocol.frames import BY_HOLDER, Kind
 
+_HAS_TIMERFD: Final = sys.platform == "linux"
 _CLOCK_MONOTONIC: Final = 1
 
 _timers: weakref.WeakSet[ReleaseTimer] = weakref.WeakSet()
@@ -39,7 +40,7 @@ class KernelAlarm:
     _fd = -1
 
     def __init__(self) -> None:
-        if sys.platform != "linux":
+        if not _HAS_TIMERFD:
             raise OSError("timerfd needs Linux")
         import ctypes  # noqa: PLC0415 - Python can be built without it, and few programs get here
 

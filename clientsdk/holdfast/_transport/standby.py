@@ -76,7 +76,7 @@ class Standby:
 
     def __init__(self) -> None:
         self.alarm = Alarm()
-        self._epoll = select.epoll()
+        self._epoll = select.epoll()  # type: ignore[attr-defined, unused-ignore]  # Linux only
         self._descriptor = self._epoll.fileno()
         self._line = -1
         self._events = 0

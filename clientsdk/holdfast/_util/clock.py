@@ -9,7 +9,7 @@ from typing import Final
 
 _HAS_CLOCKS: Final = hasattr(time, "clock_gettime")
 
-if _HAS_CLOCKS and hasattr(time, "CLOCK_BOOTTIME"):
+if sys.platform != "darwin" and _HAS_CLOCKS and hasattr(time, "CLOCK_BOOTTIME"):
 
     def boottime_ms() -> float:
         """Return the time in milliseconds. Unlike ``time.monotonic``, CLOCK_BOOTTIME includes time spent in suspend."""

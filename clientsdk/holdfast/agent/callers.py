@@ -31,7 +31,8 @@ class Caller:
 
 def caller_of(stream: socket.socket) -> Caller:
     """Return the process id and user id that the peer had when it connected."""
-    pid, uid, _ = _CREDENTIALS.unpack(stream.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _CREDENTIALS.size))
+    option = socket.SO_PEERCRED  # type: ignore[attr-defined, unused-ignore]  # Linux only
+    pid, uid, _ = _CREDENTIALS.unpack(stream.getsockopt(socket.SOL_SOCKET, option, _CREDENTIALS.size))
     return Caller(pid, uid)
 
 
@@ -49,7 +50,7 @@ def pidfd_of(stream: socket.socket, caller: Caller, accepted_ms: float) -> int |
     if not caller.pid or not hasattr(os, "pidfd_open"):  # Python built for an old C library has no pidfd_open.
         return None
     try:
-        pidfd = os.pidfd_open(caller.pid)
+        pidfd: int = os.pidfd_open(caller.pid)
     except ProcessLookupError:
         raise CallerEnded from None
     except OSError:

@@ -186,7 +186,8 @@ def _check_replaceable(path: Path) -> None:
 
 def _listener_at(path: Path) -> int | None:
     """Return the id of the process that listens at the path: 0 if that is not known, None if there is none."""
-    with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM | socket.SOCK_NONBLOCK) as probe:
+    with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as probe:
+        probe.setblocking(False)
         try:
             probe.connect(str(path))
         except (FileNotFoundError, ConnectionRefusedError):

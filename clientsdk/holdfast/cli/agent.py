@@ -96,8 +96,7 @@ def run(
     if show_config:
         print(configuration.toml())
         return
-    if sys.platform != "linux":
-        raise Stop(Exit.CONFIG, "the agent runs only on Linux")
+    _require_linux()
     from holdfast.servers.logs import configure_logs, log_end, log_start  # noqa: PLC0415 - only the agent logs
 
     configure_logs(configuration.values["log_level"])
@@ -239,6 +238,11 @@ async def _next_signal(signals: asyncio.Queue[int], server: AgentServer, listeni
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(CHECK_S):
                 return await signals.get()
+
+
+def _require_linux() -> None:
+    if sys.platform != "linux":
+        raise Stop(Exit.CONFIG, "the agent runs only on Linux")
 
 
 def _telemetry(server: AgentServer, values: Mapping[str, Any], path: Path) -> AgentTelemetry | None:

@@ -13,6 +13,7 @@ from pathlib import Path
 
 import msgspec
 
+from holdfast.protocol._durable import sync_whole
 from holdfast.protocol.frames import UNREADABLE
 from holdfast.protocol.messages import NodeRecord
 from holdfast.protocol.redact import redacted
@@ -144,7 +145,7 @@ def save(directory: Path, known: Known) -> None:
     with os.fdopen(os.open(part, os.O_CREAT | os.O_TRUNC | os.O_WRONLY, 0o600), "wb") as file:
         file.write(msgspec.json.encode(known))
         file.flush()
-        os.fsync(file.fileno())
+        sync_whole(file.fileno())
     part.replace(directory / _KNOWN)
 
 

@@ -46,7 +46,7 @@ class Guardian:
         os.write(self._pipe.fileno(), b"add %d\n" % os.getpid())
 
     def drop(self, group: int) -> None:
-        """Unregister a process group. Call this before reaping its leader, whose id may be reused afterwards.
+        """Unregister a process group. Call this at the latest on reaping its leader, whose id can then be reused.
 
         Args:
             group: The process group id.

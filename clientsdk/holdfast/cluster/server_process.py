@@ -72,11 +72,9 @@ class ServerProcess:
         process = self._process
         if process is None or process.returncode is not None:
             return None if process is None else process.returncode
-        # Check without reaping, so that the pid cannot be reused before the guardian has dropped it.
-        if os.waitid(os.P_PID, process.pid, os.WEXITED | os.WNOHANG | os.WNOWAIT) is None:
-            return None
-        self._guardian.drop(process.pid)
-        return process.wait()
+        if process.poll() is not None:
+            self._guardian.drop(process.pid)
+        return process.returncode
 
     def start(self) -> None:
         """Start the process, without waiting until it listens."""
@@ -144,8 +142,8 @@ class ServerProcess:
         if self.running():
             os.kill(self.pid, signal.SIGKILL)
             assert self._process is not None
-            os.waitid(os.P_PID, self._process.pid, os.WEXITED | os.WNOWAIT)
-            self.exit_code()
+            self._guardian.drop(self.pid)
+            self._process.wait()
         self._close_output()
 
     def log_tail(self) -> str:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import math
-import os
 import sys
 import time
 from collections.abc import Callable
@@ -15,6 +14,7 @@ from typing import Any, TypeVar
 
 from holdfast._util.fork import after_fork_in_child
 from holdfast.errors import InvalidArgument
+from holdfast.protocol._durable import sync_whole
 
 T = TypeVar("T")
 
@@ -62,9 +62,9 @@ def sleep(seconds: float) -> None:
 
 def fsync(descriptor: int) -> None:
     if (gevent := _gevent()) is None:
-        os.fsync(descriptor)
+        sync_whole(descriptor)
     else:
-        gevent.get_hub().threadpool.apply(os.fsync, (descriptor,))
+        gevent.get_hub().threadpool.apply(sync_whole, (descriptor,))
 
 
 def _gevent() -> Any:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import stat
+import sys
 from contextlib import suppress
 from pathlib import Path
 from typing import Final
@@ -22,7 +23,7 @@ def copy_permissions(source: Path, descriptor: int) -> None:
     except FileNotFoundError:
         return
     _set_owner(descriptor, old.st_uid, old.st_gid)
-    if hasattr(os, "listxattr"):
+    if sys.platform == "linux" and hasattr(os, "listxattr"):
         with suppress(OSError):
             os.removexattr(descriptor, _ACL)  # inherited from the directory
         with suppress(OSError):
@@ -111,8 +112,9 @@ def _set_owner(descriptor: int, user: int, group: int) -> None:
 
 
 def _copy_attribute(source: Path, descriptor: int, name: str) -> None:
-    with suppress(OSError):
-        os.setxattr(descriptor, name, os.getxattr(source, name))
+    if sys.platform == "linux":
+        with suppress(OSError):
+            os.setxattr(descriptor, name, os.getxattr(source, name))
 
 
 def _has_acl(descriptor: int) -> bool:

@@ -10,7 +10,7 @@ import signal
 import sys
 import time
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from typing import Any, Final
 
 from holdfast.protocol.limits import CONNECTIONS_MAX
@@ -139,6 +139,18 @@ def free_gradually(loop: asyncio.AbstractEventLoop, steps: Iterator[None]) -> No
 
 OTHER_FILES: Final = 1_000
 """The file descriptors needed besides accepted connections: journals, snapshots, links and listeners."""
+_MACOS_OPEN_MAX: Final = 10_240
+
+
+def _raise_file_limit(wanted: int) -> int:
+    """Raise the limit on open files as far as the system allows, and return it."""
+    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    # macOS starts a process with 256 files, and can refuse the hard limit that it reports.
+    for limit in (hard, max(soft, wanted), max(soft, _MACOS_OPEN_MAX)):
+        with suppress(OSError, ValueError):
+            resource.setrlimit(resource.RLIMIT_NOFILE, (limit, hard))
+            return limit
+    return soft
 
 
 def prepare(log: logging.Logger, fronts: int) -> None:
@@ -146,14 +158,10 @@ def prepare(log: logging.Logger, fronts: int) -> None:
     capacity."""
     # Log rotation and closed terminals send SIGHUP. Once the server runs, the signal reloads its certificates.
     signal.signal(signal.SIGHUP, signal.SIG_IGN)
-    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    try:
-        resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
-    except (OSError, ValueError):
-        hard = soft  # Some systems allow fewer files than the hard limit that they report.
     wanted = fronts * (CONNECTIONS_MAX + 2 * CONNECTIONS_MAX // SPARE_PART) + OTHER_FILES
-    if hard != resource.RLIM_INFINITY and hard < wanted:
+    limit = _raise_file_limit(wanted)
+    if limit != resource.RLIM_INFINITY and limit < wanted:
         log.warning(
             "this process may open too few files for all connections: raise the limit (ulimit -Hn, or LimitNOFILE= of "
-            "systemd)", extra={"limit": hard, "wanted": wanted},
+            "systemd)", extra={"limit": limit, "wanted": wanted},
         )  # fmt: skip

@@ -18,11 +18,11 @@ from typing import Annotated, Final, Self, TypeVar
 
 import msgspec
 
+from holdfast.protocol._durable import sync_whole
 from holdfast.protocol.frames import UNREADABLE
 from holdfast.protocol.limits import SLOTS
 
 from ..machine import META_GROUP
-from ..raft.append_file import sync_whole
 from ..raft.disk import TEMPORARY_SUFFIX
 from ..raft.snapshots import CHUNK_BYTES_MAX
 

@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-import errno
-import fcntl
 import logging
 import os
 import time
 from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Final
+
+from holdfast.protocol._durable import sync_whole
 
 from .disk_errors import fail
 
@@ -18,26 +18,6 @@ AHEAD_BYTES: Final = 1 << 18
 """The number of zero bytes that are preallocated at a time. A file never ends with more preallocated bytes than
 this."""
 _ZEROS: Final = bytes(AHEAD_BYTES)
-_FULL_SYNC: Final[int | None] = getattr(fcntl, "F_FULLFSYNC", None)
-"""The fcntl command for a full sync on macOS, where fsync leaves data in the drive's cache."""
-_NO_FULL_SYNC: Final = frozenset({errno.EINVAL, errno.ENOTSUP, errno.ENOTTY})
-"""The error codes of file systems that do not support a full sync, such as network file systems."""
-
-
-def sync_whole(fd: int) -> None:
-    """Make the data and the metadata of a file or directory durable."""
-    command = _FULL_SYNC  # mypyc generates invalid C when it narrows the type of a constant.
-    if command is not None:
-        try:
-            fcntl.fcntl(fd, command)
-        except OSError as error:
-            if error.errno not in _NO_FULL_SYNC:
-                raise
-        else:
-            return
-    os.fsync(fd)
-
-
 _sync_data: Final[Callable[[int], None]] = getattr(os, "fdatasync", sync_whole)  # macOS has no fdatasync
 
 SLOW_SYNC_S: Final = 0.25

@@ -12,7 +12,9 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Final, Protocol
 
-from .append_file import AHEAD_BYTES, SLOW_SYNC_LOG_S, SLOW_SYNC_S, RealAppendFile, sync_whole
+from holdfast.protocol._durable import sync_whole
+
+from .append_file import AHEAD_BYTES, SLOW_SYNC_LOG_S, SLOW_SYNC_S, RealAppendFile
 from .disk_errors import DirectoryInUse, DiskError, DiskFull, JournalFailed, JournalFull, fail
 
 __all__ = [

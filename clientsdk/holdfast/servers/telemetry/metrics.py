@@ -144,7 +144,8 @@ class Instruments:
 
     def _observe_process(self) -> None:
         """Register the process metrics, under the names that all Prometheus client libraries use."""
-        started = time.time() - time.clock_gettime(time.CLOCK_BOOTTIME) + _stat(22) / os.sysconf("SC_CLK_TCK")
+        uptime_s = time.clock_gettime(getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC))
+        started = time.time() - uptime_s + _stat(22) / os.sysconf("SC_CLK_TCK")
         gauge = partial(self.gauge, of="process")
         self.counter("cpu_seconds", single(time.process_time), "User and system CPU time", "process")
         gauge("start_time_seconds", single(lambda: started), "Start time of the process, in Unix time")
