@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import ssl
 import subprocess
 import sys
 from contextlib import contextmanager
@@ -14,6 +15,7 @@ import pytest
 
 from holdfast.cluster import LocalCluster, Shape
 from holdfast.cluster.certificates import make_certificates
+from holdfast.sync import connect
 from loadtests.locust.run import LOCUSTFILE, ROOT
 from tests.support.polling import wait_until
 from tests.support.ports import free_ports
@@ -218,6 +220,45 @@ class Checkout(HoldfastUser):
 def test_run_ends_although_the_release_of_a_stopped_user_fails(cluster, tmp_path):
     code, rows, _ = locust(tmp_path, OUTSTAYING, cluster.settings, "-u", "1", until=[("HTTP", "release")])
     assert (code, rows["HTTP", "acquire"]["num_requests"]) == (1, 1)
+
+
+HOARDING = """
+import time
+from locust import task
+from holdfast.locust import HoldfastUser
+
+class Checkout(HoldfastUser):
+    def on_start(self):
+        self.acquire(f"left/own/{id(self)}", ttl=200)
+        self.acquire("left/shared", ttl=200, shared=True)
+        self.acquire("left/permits", ttl=200, capacity=99, permits=2)
+        self.acquire(f"left/session/{id(self)}", session=self.open_session())
+
+    @task
+    def contend(self):
+        with self.lock("left/contended", wait=200, ttl=200):
+            time.sleep(0.01)
+
+class Blocked(HoldfastUser):
+    through = "http"
+    fixed_count = 1
+
+    @task
+    def wait(self):
+        self.acquire("left/foreign", wait=200)
+"""
+
+
+def test_stopped_users_leave_no_lock_or_waiter_on_any_interface(cluster, tmp_path):
+    trust = ssl.create_default_context(cafile=cluster.authority)
+    with connect(cluster.url, cluster.api_key, tls=trust) as client, client.lock("left/foreign"):
+        code, _, log = locust(
+            tmp_path, HOARDING + ALL_INTERFACES, cluster.settings, "-u", "16", until=on_all("release")
+        )
+        assert code == 0, log
+        assert "Traceback" not in log
+        expected = [("left/foreign", 0)]
+        wait_until(lambda: [(lock.name, lock.waiters) for lock in client.list("left/")] == expected, "the releases", 15)
 
 
 def test_scenarios_create_their_tenants_over_tls_or_do_not_run(cluster, tmp_path):

@@ -5,8 +5,8 @@ hub or block it, and uvloop and gRPC, which are written in C, would bypass it. `
 patched sockets, and gRPC has only an experimental gevent mode.
 
 The clients therefore run in this separate process, as they would in an application. Nothing is patched here, the loop
-is uvloop if it is installed, and latencies do not include waiting for other greenlets. The process exits when Locust
-closes its end of the socket.
+is uvloop if it is installed, and latencies do not include waiting for other greenlets. When Locust closes its end of
+the socket, the process releases the remaining locks and exits.
 """
 
 from __future__ import annotations
@@ -31,12 +31,15 @@ from holdfast.protocol.redact import quoted, without_secrets
 
 from . import _sdk
 from ._http import HttpClient
+from ._leases import Leases
 from ._messages import CLOSE, HEAD, IS_CONNECTED, OPEN, Request, Result, framed
 from ._results import CONNECTION_FAILED, RequestFailed
 from ._target import client_certificate, interface_of, tls_context
 
 TIMEOUT_S: Final = 15.0
 """The deadline of an operation, in addition to the time that it may wait for a lock."""
+QUIET_S: Final = 3.0
+"""The time without any response after which an exiting process cancels the acquires that are still waiting."""
 
 
 class Host:
@@ -46,6 +49,11 @@ class Host:
         self._clients: dict[int, Any] = {}
         self._tasks: dict[int, set[asyncio.Task[None]]] = defaultdict(set)
         """The requests in progress, by caller."""
+        self._waits: set[asyncio.Task[None]] = set()
+        """The requests in progress that may wait for a lock."""
+        self._leases: dict[int, Leases] = {}
+        """The leases of the HTTP and gRPC callers. The SDK releases its own when it is closed."""
+        self._closing: dict[int, asyncio.Task[None]] = {}
 
     async def serve(self) -> None:
         decode = msgspec.msgpack.Decoder(Request).decode
@@ -54,20 +62,42 @@ class Host:
                 (length,) = HEAD.unpack(await self._reader.readexactly(HEAD.size))
                 request = decode(await self._reader.readexactly(length))
                 if request.verb == CLOSE:
-                    self._start(0, self._close(request.caller))
+                    self._start_closing(request.caller)
                 else:
-                    self._start(request.caller, self._respond(request))
-        await asyncio.gather(*self._tasks[0], *map(self._close, list(self._clients)), return_exceptions=True)
+                    self._start(request)
+        for caller in list(self._tasks):
+            self._start_closing(caller)
+        while self._closing:
+            pending = [*self._closing.values(), *self._waits]
+            done, _ = await asyncio.wait(pending, timeout=QUIET_S, return_when=asyncio.FIRST_COMPLETED)
+            if not done:  # Other programs hold these locks.
+                for task in self._waits:
+                    task.cancel()
 
-    def _start(self, caller: int, work: Coroutine[Any, Any, None]) -> None:
-        task = asyncio.create_task(work)
-        self._tasks[caller].add(task)
-        task.add_done_callback(self._tasks[caller].discard)
+    def _start(self, request: Request) -> None:
+        task = asyncio.create_task(self._respond(request))
+        self._tasks[request.caller].add(task)
+        task.add_done_callback(self._tasks[request.caller].discard)
+        if request.arguments.get("wait_s"):
+            self._waits.add(task)
+            task.add_done_callback(self._waits.discard)
+
+    def _start_closing(self, caller: int) -> None:
+        if caller not in self._closing:
+            self._closing[caller] = asyncio.create_task(self._close(caller))
+            self._closing[caller].add_done_callback(lambda _: self._closing.pop(caller))
 
     async def _close(self, caller: int) -> None:
-        for task in self._tasks.pop(caller, ()):
+        requests, client = self._tasks.pop(caller, set()), self._clients.pop(caller, None)
+        if leases := self._leases.pop(caller, None):
+            # Let the requests finish, because cancelling one would drop a grant that is already on its way.
+            while pending := set(requests):
+                await leases.end_all()
+                await asyncio.wait(pending, return_when=asyncio.FIRST_COMPLETED)
+            await leases.end_all()
+        for task in requests:
             task.cancel()
-        if client := self._clients.pop(caller, None):
+        if client:
             await client.close()
 
     async def _respond(self, request: Request) -> None:
@@ -88,12 +118,17 @@ class Host:
     async def _execute(self, request: Request) -> Any:
         if request.verb == OPEN:
             self._clients[request.caller] = await _connect(**request.arguments)
+            if request.arguments["through"] != "sdk":
+                self._leases[request.caller] = Leases(self._clients[request.caller])
             return None
-        client = self._clients[request.caller]
+        client, leases = self._clients[request.caller], self._leases.get(request.caller)
         if request.verb == IS_CONNECTED:
             # The other clients do not wait for a connection, and so have already reported its loss.
             return not isinstance(client, _sdk.SdkClient) or client.is_connected()
-        return await getattr(client, request.verb.replace(" ", "_"))(**request.arguments)
+        result = await getattr(client, request.verb.replace(" ", "_"))(**request.arguments)
+        if leases:
+            leases.record(request.verb, request.arguments, result)
+        return result
 
 
 def _failure_of(error: Exception) -> RequestFailed:

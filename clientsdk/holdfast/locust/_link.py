@@ -17,6 +17,7 @@ from gevent.queue import Queue
 from ._messages import HEAD, Request, Result, framed
 
 RECEIVED_MAX: Final = 1 << 16
+EXIT_TIMEOUT_S: Final = 30.0
 decode = msgspec.msgpack.Decoder(Result).decode
 
 
@@ -56,6 +57,13 @@ class HostLink:
         """Send a request without waiting for its result."""
         with contextlib.suppress(HostEnded):
             self._send(Request(0, caller, verb, {}))
+
+    def close(self) -> None:
+        """Wait while the host process releases the remaining locks and exits."""
+        self._ended = True
+        with contextlib.suppress(OSError, subprocess.TimeoutExpired):
+            self._socket.shutdown(socket.SHUT_WR)
+            self._process.wait(EXIT_TIMEOUT_S)
 
     def _send(self, request: Request) -> None:
         if self._ended:
@@ -101,3 +109,9 @@ def shared_link() -> HostLink:
         if not _links:
             _links.append(HostLink())
     return _links[0]
+
+
+def close_shared_link(**_: object) -> None:
+    """Close this process's link, if it has one. In a container, the host process would be killed when Locust exits."""
+    for link in _links:
+        link.close()

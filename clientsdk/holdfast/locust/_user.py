@@ -18,7 +18,7 @@ from locust.user.task import LOCUST_STATE_STOPPING
 from holdfast.errors import InvalidArgument
 
 from . import _page
-from ._link import HostEnded, shared_link
+from ._link import HostEnded, close_shared_link, shared_link
 from ._messages import CLOSE, IS_CONNECTED, OPEN, Result
 from ._operations import Operations
 from ._results import CONNECTION_FAILED, Outcome, RequestFailed
@@ -29,6 +29,7 @@ JITTER: Final = 0.25
 
 log = logging.getLogger("holdfast.locust")
 events.init.add_listener(_page.keep_keys_secret)
+events.quit.add_listener(close_shared_link)
 
 
 class TaskEnded(RequestFailed, RescheduleTask):  # type: ignore[misc, unused-ignore]  # Locust is optional
@@ -39,7 +40,8 @@ class HoldfastUser(Operations, User):
     """A Locust user with its own connection to Holdfast. Subclass it, and call its operations from your tasks.
 
     Each operation appears in Locust's statistics. One that is not carried out raises :class:`RequestFailed`, which ends
-    the current task unless the task catches it. The user connects at its first operation, and disconnects at its end.
+    the current task unless the task catches it. The user connects at its first operation. When it stops, its locks are
+    released and its sessions end.
 
     Args:
         environment: Locust's environment. Locust creates the users itself.
