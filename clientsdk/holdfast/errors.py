@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+from ast import literal_eval
 from collections.abc import Iterator
 from contextlib import contextmanager
 from copy import copy
 from typing import Self
 
+from holdfast.protocol._error_messages import QUOTED, accepts_message
 from holdfast.protocol.errors import (
     BadMessage,
     Conflict,
@@ -66,6 +68,10 @@ __all__ = [
 ]
 
 
+def _reason(name: str) -> Reason:
+    return Reason[name.upper()]
+
+
 class LockLost(HoldfastError):
     """A lock that was held has been lost.
 
@@ -79,6 +85,13 @@ class LockLost(HoldfastError):
 
     definite = False
 
+    @accepts_message(
+        rf"lock (?P<name>{QUOTED}) \(token (?P<token>\d+)\) was lost: (?P<reason>\w+)(: )?(?P<text>.*)",
+        name=literal_eval,
+        token=int,
+        reason=_reason,
+        text=str,
+    )
     def __init__(self, name: str, token: int, reason: Reason, text: str = "") -> None:
         super().__init__(f"lock {name!r} (token {token}) was lost: {reason.name.lower()}{': ' + text if text else ''}")
         self.name = name
@@ -96,6 +109,7 @@ class SessionLost(HoldfastError):
         text: An explanation, such as the ``reason`` that was passed to ``end_session``. It may be empty.
     """
 
+    @accepts_message(r"the session was lost: (?P<reason>\w+)(: )?(?P<text>.*)", reason=_reason, text=str)
     def __init__(self, reason: Reason, names: tuple[str, ...] = (), text: str = "") -> None:
         super().__init__(f"the session was lost: {reason.name.lower()}{': ' + text if text else ''}")
         self.reason = reason
@@ -120,6 +134,9 @@ class LockTimeout(Rejected, TimeoutError):
     holder_count = 0
     held_by_caller = False
 
+    @accepts_message(
+        rf"lock (?P<name>{QUOTED}) was not acquired( within (?P<wait_s>\S+) s)?", name=literal_eval, wait_s=float
+    )
     def __init__(self, name: str, wait_s: float | None) -> None:
         super().__init__(f"lock {name!r} was not acquired{'' if wait_s is None else f' within {wait_s:g} s'}")
         self.name = name
@@ -155,6 +172,9 @@ class NotDue(LockTimeout):
         running: Whether another caller is running the job at this moment.
     """
 
+    @accepts_message(
+        rf"job (?P<name>{QUOTED}) (?P<running>is running|(?=was already))", name=literal_eval, running=bool
+    )
     def __init__(self, name: str, running: bool = False) -> None:
         super().__init__(name, 0)
         self.args = (f"job {name!r} {'is running elsewhere' if running else 'was already started in this window'}",)
@@ -172,6 +192,7 @@ class Deadlock(Rejected):
         names: The names of the locks that the tasks or threads of the cycle waited for.
     """
 
+    @accepts_message(rf"lock (?P<name>{QUOTED}) was not acquired because", name=literal_eval)
     def __init__(self, name: str, names: tuple[str, ...] = (), text: str = "") -> None:
         super().__init__(f"lock {name!r} was not acquired because of a deadlock{': ' + text if text else ''}")
         self.name = name
@@ -198,6 +219,12 @@ class CapacityMismatch(Rejected):
         asked: The capacity that the caller requested.
     """
 
+    @accepts_message(
+        rf"semaphore (?P<name>{QUOTED}) is in use with capacity (?P<capacity>\d+), not (?P<asked>\d+)",
+        name=literal_eval,
+        capacity=int,
+        asked=int,
+    )
     def __init__(self, name: str, capacity: int, asked: int) -> None:
         super().__init__(f"semaphore {name!r} is in use with capacity {capacity}, not {asked}")
         self.name = name
@@ -214,6 +241,9 @@ class QuotaExceeded(Rejected):
             service did not report it.
     """
 
+    @accepts_message(
+        r"(the quota ')?(?P<which>.+?)(' is used up| may be at most)\D*(?P<limit>\d+)?", which=str, limit=int
+    )
     def __init__(self, which: str, limit: int | None, shared_out: bool = False) -> None:
         used_up = f"the quota {which!r} is used up" + ("" if limit is None else f": the tenant's limit is {limit}")
         super().__init__(used_up if shared_out or limit is None else f"{which} may be at most {limit}")

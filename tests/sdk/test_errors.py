@@ -8,6 +8,7 @@ from collections.abc import Iterator
 from concurrent.futures import ProcessPoolExecutor
 
 import pytest
+from celery import Celery
 
 import holdfast
 from holdfast.core.agent_pool import ConnectionLost, NotHeard
@@ -51,6 +52,12 @@ def as_made() -> list[HoldfastError]:
         refusal(Status.CAPACITY_MISMATCH, (3, 4), "orders/7", None),
         refusal(Status.QUOTA_HELD, 100, "orders/7", None),
         refusal(Status.QUOTA_TTL, 1000, "orders/7", None),
+        LockLost("""it's "a" \\ name""", 5, Reason.EXPIRED),
+        LockTimeout("it's", 1e-5).held_by(5, 2, None, "10.0.0.1"),
+        holdfast.NotDue("report"),
+        holdfast.NotDue("report", running=True),
+        holdfast.Deadlock("a", ("a", "b"), "first line\nsecond line"),
+        holdfast.QuotaExceeded("held", None),
         TokenTooOld("orders/7", 5, 6),
         GuardTimeout("orders/7", 1.5),
         *(error_of(code, "why", 250, "rate", 100) for code in Code),
@@ -70,6 +77,20 @@ def test_pickled_or_copied_error_keeps_all_attributes(error: HoldfastError) -> N
     for protocol in range(pickle.HIGHEST_PROTOCOL + 1):
         assert content(pickle.loads(pickle.dumps(error, protocol))) == content(error)
     assert content(copy.copy(error)) == content(error) == content(copy.deepcopy(error))
+
+
+@pytest.mark.parametrize("serializer", ["json", "pickle"])
+def test_errors_keep_class_message_and_main_attributes_in_celery_results(serializer: str) -> None:
+    not_in_message = {"names", "holder", "holder_token", "holder_count", "retry_after_ms", "definite"}
+    with Celery(backend="cache+memory://", set_as_current=False) as app:
+        app.conf.update(result_serializer=serializer, result_accept_content=[serializer])
+        for error in as_made():
+            app.backend.mark_as_failure(serializer, error)
+            received = app.backend.get_result(serializer)
+            assert (type(received), str(received)) == (type(error), str(error))
+            if not isinstance(error, holdfast.Throttled):
+                for name in vars(error).keys() - not_in_message:
+                    assert getattr(received, name) == getattr(error, name), error
 
 
 def fail_with(error: HoldfastError) -> None:

@@ -11,9 +11,11 @@ data, and raises :class:`TokenTooOld` for a lower token::
 
 from __future__ import annotations
 
+from ast import literal_eval
 from typing import Final
 
 from holdfast.errors import InvalidArgument, Rejected
+from holdfast.protocol._error_messages import QUOTED, accepts_message
 
 __all__ = ["TokenTooOld"]
 
@@ -31,6 +33,12 @@ class TokenTooOld(Rejected):
         newest: The newest token that the store has seen.
     """
 
+    @accepts_message(
+        rf"token (?P<token>\d+) is too old for (?P<resource>{QUOTED}), which has seen (?P<newest>\d+)",
+        resource=literal_eval,
+        token=int,
+        newest=int,
+    )
     def __init__(self, resource: str, token: int, newest: int) -> None:
         super().__init__(
             f"token {token} is too old for {resource!r}, which has seen {newest}: another holder has had the lock "

@@ -15,6 +15,7 @@ import os
 import random
 import secrets
 import time
+from ast import literal_eval
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future
 from contextlib import ExitStack, suppress
@@ -32,6 +33,7 @@ from holdfast.fencing import check_token
 from holdfast.fencing._blocking import executor, fsync, in_thread, seconds_of, sleep
 from holdfast.fencing._guard_file import Admission, Busy, names, sync_directory
 from holdfast.fencing._permissions import copy_permissions, make_directory
+from holdfast.protocol._error_messages import QUOTED, accepts_message
 
 __all__ = ["GuardTimeout", "guard", "guards_in", "remove", "write"]
 
@@ -58,6 +60,11 @@ class GuardTimeout(Rejected, TimeoutError):
         wait_s: The time waited, in seconds.
     """
 
+    @accepts_message(
+        rf"the guard of (?P<resource>{QUOTED}) was still in use after (?P<wait_s>\S+) s",
+        resource=literal_eval,
+        wait_s=float,
+    )
     def __init__(self, resource: str, wait_s: float) -> None:
         super().__init__(
             f"the guard of {resource!r} was still in use after {wait_s:g} s, so nothing was written. Try again, pass a "
