@@ -50,6 +50,28 @@ def test_trailing_comma_in_list_is_ignored() -> None:
     assert found["cors_origin"] == ("https://a", "https://b")
 
 
+@pytest.mark.parametrize(
+    ("server", "name", "items", "expected"),
+    [
+        ("node", "join", ["a:1", "b:2"], "a:1,b:2"),
+        ("router", "join", ["a:1"], "a:1"),
+        ("router", "join", [], None),
+        ("agent", "url", ["holdfast://a:1", "holdfast://b:2", "c:3"], "holdfast://a:1,b:2,c:3"),
+        (
+            "agent",
+            "url",
+            ["holdfast+unix:///a", "holdfasts://b", "holdfasts://c"],
+            "holdfast+unix:///a,holdfasts://b,c",
+        ),
+    ],
+)
+def test_comma_separated_setting_accepts_a_list(
+    file: Path, server: str, name: str, items: list[str], expected: str | None
+) -> None:
+    file.write_text(f"[{server}]\n{name} = {items}")
+    assert configure(server, {"config": str(file)}, {}).values[name] == expected
+
+
 def test_relative_paths_are_resolved_against_config_file(file: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     file.write_text('[agent]\nca = "tls/ca.pem"\nlisten = "/run/a.sock"\nkey-file = ["1000:keys/a", "1001:/keys/b"]\n')
     monkeypatch.chdir(file.parent)

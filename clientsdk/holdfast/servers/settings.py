@@ -84,6 +84,15 @@ def _address_list(text: str) -> str:
     return ",".join(typed_addresses(text))
 
 
+def _joined_urls(urls: list[str]) -> str:
+    """Join service URLs into one, in which a scheme is not repeated."""
+    joined = urls[0]
+    for url in urls[1:]:
+        scheme, separator, rest = url.partition("://")
+        joined = f"{joined.rstrip('/')},{rest if separator and scheme + separator in joined else url}"
+    return joined
+
+
 def _zone(text: str) -> str:
     check_zone(text, "the zone")
     return text
@@ -228,6 +237,8 @@ class Setting(msgspec.Struct, frozen=True):
     placed: Callable[[str, Callable[[str], str]], str] | None = None
     """For a setting that names a file, a function that applies a given conversion to the path inside the setting's
     value."""
+    joined: Callable[[list[str]], str] | None = None
+    """For a comma-separated setting, a function that converts a list in the TOML file to that form."""
 
     @property
     def attribute(self) -> str:
@@ -255,11 +266,11 @@ SETTINGS: Final = (
     _file("formation", (ROUTER,), "path of the cluster's formation.json", required=True),
     Setting(
         "join", (ROUTER,), "addresses at which to look for nodes, if those in the formation are out of date",
-        "HOST:PORT,...", read=_address_list,
+        "HOST:PORT,...", read=_address_list, joined=",".join,
     ),
     Setting(
         "join", (NODE,), "addresses of nodes through which to join the cluster, or to find it again", "HOST:PORT,...",
-        read=_address_list,
+        read=_address_list, joined=",".join,
     ),
     Setting(
         "join-token", (NODE,), "token from 'holdfast node token'; not an option, since it is secret", "TOKEN",
@@ -349,7 +360,10 @@ SETTINGS: Final = (
         "URL of a Redis server through which routers share rate limits; not an option, since it may hold a password",
         "URL", default="", secret=True, may_be_empty=True, variable="HOLDFAST_REDIS_URL",
     ),
-    Setting("url", (AGENT,), "router addresses: holdfast://HOST:PORT[,HOST:PORT]", "URL", variable="HOLDFAST_URL"),
+    Setting(
+        "url", (AGENT,), "router addresses: holdfast://HOST:PORT[,HOST:PORT]", "URL", variable="HOLDFAST_URL",
+        joined=_joined_urls,
+    ),
     _file("ca", (AGENT,), "CA certificates to trust when connecting to routers (PEM)", variable="HOLDFAST_CA"),
     Setting(
         "listen", (AGENT,),
@@ -594,6 +608,12 @@ def _from_file(setting: Setting, value: Any, path: Path, server: str) -> Any:
     kinds, meant = _IN_FILE[setting.of]
     if setting.metavar == "SECONDS":
         kinds, meant = (*kinds, str), f'{meant} of seconds or a quoted duration such as "5min"'
+    if setting.joined:
+        meant += " or a list of them"
+        if isinstance(value, list) and all(isinstance(item, str) for item in value):
+            if not value:
+                return setting.default
+            value = setting.joined([cleaned(item) for item in value])
     said = value if setting.several else [value]
     if not isinstance(said, list) or any(type(one) not in kinds for one in said):
         raise SettingError(f"{source} must be {'a list, each item ' if setting.several else ''}{meant}")
