@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import io
 import json
 import signal
@@ -123,3 +124,40 @@ def test_check_shows_the_contents_and_writes_nothing(capfd: pytest.CaptureFixtur
     assert run_program(["restore", "backup", "--check", "--json"]) == 0
     assert json.loads(capfd.readouterr().out)["longest_lease_ms"] == 30_000
     assert list(Path().iterdir()) == [Path("backup")]
+
+
+def test_dash_restores_from_standard_input(monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]) -> None:
+    command = ["restore", "-", *RESTORE[2:], "--closed-for", "1m", "--yes", "--json"]
+    data = Path("backup").read_bytes()
+    monkeypatch.setattr("sys.stdin", io.TextIOWrapper(io.BytesIO(data[:-1])))
+    assert run_program(command) == 78
+    assert "standard input is truncated" in capfd.readouterr().err
+    monkeypatch.setattr("sys.stdin", io.TextIOWrapper(io.BytesIO(data)))
+    assert run_program(command) == 0
+    assert json.loads(capfd.readouterr().out)["backup"]["file"] == "-"
+    assert Path("out/node-1").is_dir()
+
+
+def test_file_named_dash_is_read_through_its_directory() -> None:
+    Path("backup").rename("-")
+    assert run_program(["restore", "./-", "--check"]) == 0
+
+
+@pytest.mark.parametrize(
+    "arguments",
+    [
+        ["backup", "-"],
+        ["restore", "-", "--check"],
+        [*RESTORE, "--closed-for", "1m", "--yes", "--out", "-"],
+        ["certs", "--formation", "-", "--out", "tls"],
+        ["up", "--data", "-"],
+    ],
+)
+def test_dash_is_refused_where_no_stream_can_be_used(
+    arguments: list[str], monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.setattr("sys.stdin", Terminal())
+    with contextlib.redirect_stdout(Terminal()):
+        assert run_program(arguments) == 64
+    assert "standard " in capfd.readouterr().err
+    assert not Path("-").exists()

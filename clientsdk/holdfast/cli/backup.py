@@ -25,6 +25,7 @@ from holdfast.protocol.limits import SLOTS
 from holdfast.protocol.typed import variable
 
 from . import credentials
+from ._streams import STDOUT, input_file, output_file
 from .exits import Exit, Stop, raising_on_sigterm
 from .output import Json, day, duration, note, print_json, printable
 from .servers import need_servers
@@ -51,7 +52,10 @@ class _Router(Admin):
 
 
 def backup(
-    file: Annotated[Path, typer.Argument(metavar="FILE", help="File to write. An earlier backup there is replaced.")],
+    file: Annotated[
+        str,
+        typer.Argument(metavar="FILE", help="File to write, or - for standard output. An earlier backup is replaced."),
+    ],
     data: Annotated[
         list[Path] | None,
         typer.Option(
@@ -61,8 +65,10 @@ def backup(
         ),
     ] = None,
     fill: Annotated[
-        Path | None,
-        typer.Option("--fill", metavar="FILE", help="Earlier backup that provides the groups that --data lacks."),
+        str | None,
+        typer.Option(
+            "--fill", metavar="FILE", help="Earlier backup with the groups that --data lacks, or - for standard input."
+        ),
     ] = None,
     yes: Annotated[
         bool, typer.Option("--yes", help="Accept missing slots, and replace FILE even if it is not a backup.")
@@ -79,14 +85,22 @@ def backup(
     need_servers()
     from holdfast_shard.backup.file import is_replaceable  # noqa: PLC0415 - needs the server extra
 
-    with _unusable_stops():
-        if file.exists() and not file.is_file():
+    with (
+        _unusable_stops(),
+        output_file(file) as path,
+        contextlib.nullcontext() if fill is None else input_file(fill) as earlier,
+    ):
+        if path.exists() and not path.is_file():
             raise Stop(Exit.CONFIG, f"{file} must be a regular file or not exist yet: specify the name of a file")
-        if not is_replaceable(file):
+        if not is_replaceable(path):
             _confirm(f"{file} exists and is not a backup", "choose another name, or replace it with --yes", yes=yes)
         with raising_on_sigterm():
-            summary = _from_directories(file, data, fill, yes=yes) if data else _from_cluster(file, yes=yes)
-    show(summary, as_json)
+            summary = _from_directories(path, data, earlier, yes=yes) if data else _from_cluster(path, yes=yes)
+    if file in STDOUT:
+        with contextlib.redirect_stdout(sys.stderr):
+            show(msgspec.structs.replace(summary, file=file), as_json)
+    else:
+        show(summary, as_json)
     return Exit.OK
 
 

@@ -8,11 +8,14 @@ import time
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
+import msgspec
 import typer
 
+from holdfast.protocol.typed import typed_path
 from holdfast.servers.formation import FormationError
 from holdfast.servers.settings import reachable_address
 
+from ._streams import STDIN, input_file
 from .backup import checked, show
 from .durations import seconds
 from .exits import Exit, Stop, raising_on_sigterm
@@ -26,14 +29,14 @@ CLOSED_FOR_MAX_S = 30 * 86_400
 
 
 def restore(
-    file: Annotated[Path, typer.Argument(metavar="FILE", help="The backup.")],
+    file: Annotated[str, typer.Argument(metavar="FILE", help="Backup to read, or - for standard input.")],
     *,
     check: Annotated[bool, typer.Option("--check", help="Only verify the backup and show what it contains.")] = False,
     nodes: Annotated[
         str | None, typer.Option(metavar="HOST:PORT,...", help="Listen addresses, one for each new node.")
     ] = None,
     out: Annotated[
-        Path | None,
+        str | None,
         typer.Option(metavar="DIR", help="Directory in which to create node-1, node-2, ... and formation.json."),
     ] = None,
     closed_for: Annotated[
@@ -57,38 +60,45 @@ def restore(
     if check:
         if nodes is not None or out is not None or closed_for is not None or rerun_windows:
             raise typer.BadParameter("--check writes nothing, so it can be combined only with --json")
-        show(checked(file), as_json)
+        with input_file(file) as path:
+            show(_summary(file, path), as_json)
         return Exit.OK
     if nodes is None or out is None:
         raise typer.BadParameter("--nodes and --out are required; to only verify the backup, use --check")
-    addresses, closed_ms = _addresses(nodes), _closed_ms(closed_for)
+    addresses, directory, closed_ms = _addresses(nodes), _directory(out), _closed_ms(closed_for)
     if not yes and not sys.stdin.isatty():
         raise typer.BadParameter("standard input is not a terminal: confirm with --yes that the old cluster is stopped")
-    summary = checked(file)
+    with input_file(file) as path:
+        summary = _summary(file, path)
 
-    from holdfast_shard.backup import restore as restoring  # noqa: PLC0415 - needs the servers' dependencies
-    from holdfast_shard.backup.file import Backup, BackupUnusable  # noqa: PLC0415 - needs the server extra
+        from holdfast_shard.backup import restore as restoring  # noqa: PLC0415 - needs the servers' dependencies
+        from holdfast_shard.backup.file import Backup, BackupUnusable  # noqa: PLC0415 - needs the server extra
 
-    warnings = _warnings(summary, closed_ms, rerun_windows=rerun_windows)
-    try:
-        restoring.check_target(addresses, replicas, out)
-        for warning in warnings:
-            note(warning)
-        if not yes:
-            question = f"Are all nodes and routers of cluster {summary.cluster} stopped, never to be started again?"
-            typer.confirm(question, abort=True, err=True)
-        # Read the clock only now, because the old cluster may have run until the question was answered.
-        now_ms = int(time.time() * 1000)
-        with raising_on_sigterm(), Backup(file) as backup:
-            made = restoring.Restore(
-                backup, addresses, replicas=replicas, closed_ms=closed_ms, rerun_windows=rerun_windows, now_ms=now_ms
-            )
-            count = len(made.formation.groups)
-            formation = made.write(out, lambda group: note(f"writing group {group} ({group + 1} of {count})"))
-    except BackupUnusable as error:
-        raise Stop(Exit.CONFIG, str(error)) from None
-    except FormationError as error:
-        raise Stop(Exit.NO, str(error)) from None
+        warnings = _warnings(summary, closed_ms, rerun_windows=rerun_windows)
+        try:
+            restoring.check_target(addresses, replicas, directory)
+            for warning in warnings:
+                note(warning)
+            if not yes:
+                question = f"Are all nodes and routers of cluster {summary.cluster} stopped, never to be started again?"
+                typer.confirm(question, abort=True, err=True)
+            # Read the clock only now, because the old cluster may have run until the question was answered.
+            now_ms = int(time.time() * 1000)
+            with raising_on_sigterm(), Backup(path) as backup:
+                made = restoring.Restore(
+                    backup,
+                    addresses,
+                    replicas=replicas,
+                    closed_ms=closed_ms,
+                    rerun_windows=rerun_windows,
+                    now_ms=now_ms,
+                )
+                count = len(made.formation.groups)
+                formation = made.write(directory, lambda group: note(f"writing group {group} ({group + 1} of {count})"))
+        except BackupUnusable as error:
+            raise Stop(Exit.CONFIG, str(error)) from None
+        except FormationError as error:
+            raise Stop(Exit.NO, str(error)) from None
     if as_json:
         result = {
             "cluster": made.formation.cluster,
@@ -103,6 +113,18 @@ def restore(
     else:
         _describe(made, summary, formation, closed_ms)
     return Exit.OK
+
+
+def _summary(file: str, path: Path) -> Summary:
+    summary = checked(path)
+    return msgspec.structs.replace(summary, file=file) if file in STDIN else summary
+
+
+def _directory(text: str) -> Path:
+    try:
+        return typed_path(text)
+    except ValueError as error:
+        raise typer.BadParameter(str(error), param_hint="--out") from None
 
 
 def _addresses(text: str) -> list[str]:

@@ -53,6 +53,8 @@ def typed_path(text: str | os.PathLike[str], base: Path | None = None) -> Path:
     if os.path.lexists(base / text) and (home == text or not os.path.lexists(home)):
         return base / text
     text = cleaned(text)
+    if text == "-":
+        raise ValueError("must be a path, got '-': standard input and output are not supported here")
     if has_key(text):
         raise ValueError("must be a path, got an API key")
     if "-----BEGIN" in text:

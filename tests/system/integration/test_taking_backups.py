@@ -6,12 +6,14 @@ import asyncio
 import json
 import os
 import ssl
+import subprocess
 from pathlib import Path
 
 import pytest
 
 import holdfast.admin
 import holdfast.sync
+from holdfast.cli.backup import checked
 from holdfast.cli.program import run_program
 from holdfast.cluster import LocalCluster, Shape
 from holdfast.fencing import TokenTooOld
@@ -41,6 +43,17 @@ def test_each_backup_has_mark_that_was_confirmed_just_before(
             client.gate(name, 5, keep=60)
             assert run_program(["backup", str(tmp_path / "file")]) == 0
             assert name.encode() in (tmp_path / "file").read_bytes()
+
+
+def test_dash_writes_only_the_backup_to_standard_output(settings: dict[str, str], tmp_path: Path) -> None:
+    environment = {**settings, "TMPDIR": str(tmp_path)}
+    done = subprocess.run(
+        [running.HOLDFAST, "backup", "-", "--json"], cwd=tmp_path, env=environment, capture_output=True, check=True
+    )
+    assert b'"file": "-"' in done.stderr
+    assert not list(tmp_path.iterdir())
+    (tmp_path / "file").write_bytes(done.stdout)
+    assert checked(tmp_path / "file").groups == 2
 
 
 @pytest.mark.long
