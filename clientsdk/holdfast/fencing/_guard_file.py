@@ -38,6 +38,10 @@ class Busy(Exception):
     """The guard is in use. The caller may try again."""
 
 
+class BusyWithoutOlderToken(Busy):
+    """The guard is in use with the caller's own token or a newer one, so no earlier holder is stuck inside it."""
+
+
 class _LockFile:
     """An open file for ``flock``. A forked child closes its copy without unlocking it."""
 
@@ -141,7 +145,7 @@ class Admission:
     def acquire(self, token: int) -> None:
         """Take the exclusive lock and record ``token``. Raise :class:`Busy` or ``TokenTooOld`` with nothing held."""
         try:
-            self._lock_a_level()
+            self._lock_a_level(token)
             newest = self.check(token)
             if len(self._locks) > 1:
                 os.close(os.open(self.file.parent, os.O_RDONLY))  # makes an NFS client check its cached names
@@ -231,14 +235,15 @@ class Admission:
                 raise Busy from None  # a user who cannot write to the directory waits until the guard file is free
             raise
 
-    def _lock_a_level(self) -> None:
+    def _lock_a_level(self, token: int) -> None:
         while True:
             level = self._open(f".{len(self._locks)}" if self._locks else "")
             self._locks.append(level)
             if level.lock(fcntl.LOCK_EX):
                 return
             if not level.lock(fcntl.LOCK_SH):
-                raise Busy
+                newest = _read(self._locks[0].descriptor)
+                raise BusyWithoutOlderToken if newest.isdigit() and int(newest) >= token else Busy
 
     def _draft_at(self, level: int) -> Path:
         return Path(f"{self.file}.{level}.new")
@@ -252,7 +257,7 @@ class Admission:
             self.draft.unlink()  # if it exists, its writer was killed
         for level in range(len(self._locks) - 1):
             if not revoke and self._draft_at(level).exists():
-                raise Busy
+                raise BusyWithoutOlderToken
             try:
                 self._draft_at(level).unlink(missing_ok=True)
             except PermissionError:

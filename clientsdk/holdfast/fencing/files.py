@@ -16,9 +16,9 @@ import random
 import secrets
 import time
 from ast import literal_eval
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from concurrent.futures import Future
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack, closing, suppress
 from contextvars import ContextVar, copy_context
 from hashlib import sha256
 from pathlib import Path
@@ -31,14 +31,19 @@ from holdfast._util.blocks import Block, watch_block, watched
 from holdfast.errors import InvalidArgument, Rejected
 from holdfast.fencing import check_token
 from holdfast.fencing._blocking import executor, fsync, in_thread, seconds_of, sleep
-from holdfast.fencing._guard_file import Admission, Busy, names, sync_directory
+from holdfast.fencing._guard_file import Admission, Busy, BusyWithoutOlderToken, names, sync_directory
 from holdfast.fencing._permissions import copy_permissions, make_directory
 from holdfast.protocol._error_messages import QUOTED, accepts_message
 
 __all__ = ["GuardTimeout", "guard", "guards_in", "remove", "write"]
 
-_WAIT_S: Final = 30.0
-_REQUEST_WAIT_S: Final = 10.0
+
+class _DefaultWait(float):
+    """A limit that the caller did not choose. Only the time behind an older token counts towards it."""
+
+
+_WAIT_S: Final = _DefaultWait(30)
+_REQUEST_WAIT_S: Final = _DefaultWait(10)
 """The default wait for web requests, which is below the usual timeouts of servers and proxies."""
 _PAUSE_S_PER_WAITER: Final = 0.002
 """The pause added per waiter, so that a burst of waiters does not starve the holder of CPU time."""
@@ -46,7 +51,7 @@ _PAUSE_S_MAX: Final = 0.04
 
 T = TypeVar("T")
 _random: Final = random.SystemRandom()
-_waiters: Final[WeakValueDictionary[tuple[Path, int], set[Guard]]] = WeakValueDictionary()
+_waiters: Final[WeakValueDictionary[tuple[Path, int], set[_Wait]]] = WeakValueDictionary()
 
 _enclosing: ContextVar[tuple[Admission, ...]] = ContextVar("holdfast.fencing.files", default=())
 """The guard admissions of the enclosing blocks. A nested block shares them, because waiting for them would deadlock."""
@@ -105,17 +110,17 @@ class Guard:
         self._leave()
 
     async def __aenter__(self) -> None:
-        pauses = self._pauses()
-        while True:
-            attempt = executor().submit(copy_context().run, self._admit_durably)
-            try:
-                self._enter(await asyncio.wrap_future(attempt))
-                break
-            except Busy:
-                await asyncio.sleep(next(pauses))
-            except asyncio.CancelledError:
-                attempt.add_done_callback(_abandon)
-                raise
+        with closing(_Wait(self)) as wait:
+            while True:
+                attempt = executor().submit(copy_context().run, self._admit_durably)
+                try:
+                    self._enter(await asyncio.wrap_future(attempt))
+                    break
+                except Busy as busy:
+                    await asyncio.sleep(wait.pause_after(busy))
+                except asyncio.CancelledError:
+                    attempt.add_done_callback(_abandon)
+                    raise
 
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, at: TracebackType | None
@@ -132,25 +137,14 @@ class Guard:
         for admission in self._entered[-1:]:
             admission.check_while_held(self._token)
 
-    def _pauses(self) -> Iterator[float]:
-        """Yield the pause that follows each failed attempt. Raise :class:`GuardTimeout` once ``wait`` has passed."""
-        deadline, pause_s = time.monotonic() + self._wait_s, _PAUSE_S_PER_WAITER
-        waiters = _waiters.setdefault((self._file, self._token), set())
-        waiters.add(self)
-        try:
-            while (left_s := deadline - time.monotonic()) > 0:
-                yield min(left_s, max(pause_s, len(waiters) * _PAUSE_S_PER_WAITER) * _random.uniform(0.5, 1))
-                pause_s = min(2 * pause_s, _PAUSE_S_MAX)
-        finally:
-            waiters.discard(self)
-        raise GuardTimeout(self._resource, self._wait_s)
-
     def _retry(self, attempt: Callable[[], T]) -> T:
-        pauses = self._pauses()
-        while True:
-            with suppress(Busy):
-                return attempt()
-            sleep(next(pauses))
+        with closing(_Wait(self)) as wait:
+            while True:
+                try:
+                    return attempt()
+                except Busy as busy:
+                    pause_s = wait.pause_after(busy)
+                sleep(pause_s)
 
     def _join(self) -> Admission | None:
         return next((each for each in _enclosing.get() if each.file == self._file and each.join(self._token)), None)
@@ -229,6 +223,34 @@ class Guard:
             target.unlink(missing_ok=True)
 
 
+class _Wait:
+    """Paces one caller's attempts to enter a guard, and ends them at its deadline."""
+
+    def __init__(self, guard: Guard) -> None:
+        self._guard = guard
+        self._left_s = guard._wait_s
+        self._counted_until_s = time.monotonic()
+        self._pause_s = _PAUSE_S_PER_WAITER
+        self._waiters = _waiters.setdefault((guard._file, guard._token), set())
+
+    def pause_after(self, busy: Busy) -> float:
+        """Return the seconds until the next attempt, or raise :class:`GuardTimeout`."""
+        now_s = time.monotonic()
+        self._waiters.add(self)
+        pause_s = max(self._pause_s, len(self._waiters) * _PAUSE_S_PER_WAITER) * _random.uniform(0.5, 1)
+        self._pause_s = min(2 * self._pause_s, _PAUSE_S_MAX)
+        elapsed_s, self._counted_until_s = now_s - self._counted_until_s, now_s
+        if isinstance(self._guard._wait_s, _DefaultWait) and isinstance(busy, BusyWithoutOlderToken):
+            return pause_s
+        self._left_s -= elapsed_s
+        if self._left_s <= 0:
+            raise GuardTimeout(self._guard._resource, float(self._guard._wait_s)) from None
+        return min(self._left_s, pause_s)
+
+    def close(self) -> None:
+        self._waiters.discard(self)
+
+
 def _abandon(attempt: Future[Admission]) -> None:
     if not attempt.cancelled() and attempt.exception() is None:
         attempt.result().leave()
@@ -253,7 +275,8 @@ def guard(path: str | os.PathLike[str], token: int, *, wait: Seconds = _WAIT_S) 
     Args:
         path: The file or directory to guard.
         token: The fencing token of the lock that you hold.
-        wait: The seconds to wait for another block that guards ``path``.
+        wait: The seconds to wait for another block that guards ``path``. By default, only the wait behind an older
+            token is limited, to 30 s.
 
     Returns:
         A context manager for ``with`` or ``async with``.
@@ -272,7 +295,8 @@ def guards_in(directory: str | os.PathLike[str], *, wait: Seconds = _REQUEST_WAI
 
     Args:
         directory: The directory for the token files, which is created if necessary.
-        wait: The seconds that a request waits for an earlier request to the same resource.
+        wait: The seconds that a request waits for an earlier request to the same resource. By default, only the wait
+            behind an older token is limited, to 10 s.
 
     Returns:
         A function that takes a resource name and a token and returns a guard.
@@ -297,7 +321,8 @@ def write(path: str | os.PathLike[str], data: bytes | str, token: int, *, wait: 
         path: The file to write.
         data: The new content. A string is encoded as UTF-8.
         token: The fencing token of the lock that you hold.
-        wait: The seconds to wait for another caller that guards ``path``.
+        wait: The seconds to wait for another caller that guards ``path``. By default, only the wait behind an older
+            token is limited, to 30 s.
 
     Raises:
         holdfast.fencing.TokenTooOld: The file has seen a newer token, possibly during this write.
@@ -318,7 +343,8 @@ def remove(path: str | os.PathLike[str], token: int, *, wait: Seconds = _WAIT_S)
     Args:
         path: The file to delete.
         token: The fencing token of the lock that you hold.
-        wait: The seconds to wait for another caller that guards ``path``.
+        wait: The seconds to wait for another caller that guards ``path``. By default, only the wait behind an older
+            token is limited, to 30 s.
 
     Raises:
         holdfast.fencing.TokenTooOld: The file has seen a newer token.
