@@ -23,14 +23,32 @@ const ONCE = { ...WAITING, ...optional('everyMs timezone offsetMs toleranceMs re
 const CLAIM = { ...WAITING, ...optional('prefix names metadata lockDelayMs') }
 const CAMPAIGN = { ...WAITING, ttlMs: 10_000, waitMs: Infinity, ...optional('value') }
 
-/** Converts options to the fields of a request. Throws a `TypeError` for an option that `known` does not have. */
-function fieldsOf(options = {}, known = {}) {
+const ignored = new Set() // the unknown options that have had their warning
+
+/** Returns whether `given` is `option` with another case, prefix or unit, or with a letter missing, added or swapped. */
+function resembles(given, option) {
+  const stem = (name) => name.toLowerCase().replace(/[_-]/g, '').replace(/^(api|base|http)|(ms|millis|seconds|s)$/g, '')
+  const [a, b] = [stem(given), stem(option)]
+  const typos = (word) => [...word].flatMap((letter, at) => [
+    word.slice(0, at) + word.slice(at + 1),
+    word.slice(0, at) + word.charAt(at + 1) + letter + word.slice(at + 2),
+  ])
+  return a === b || (option.length > 5 && (typos(a).includes(b) || typos(b).includes(a))) // `model` is not `mode`
+}
+
+/** Converts options to the fields of a request. Throws a `TypeError` for an option that `known` does not have. If the
+ * options may be a program's whole settings, it only warns, unless the option seems to stand for one that is missing. */
+function fieldsOf(options = {}, known = {}, { mayBeSettings = false } = {}) {
   const kind = Object.prototype.toString.call(options).slice(8, -1).toLowerCase()
-  if (kind !== 'object') throw new TypeError(`options must be an object, got ${kind}`)
+  if (kind !== 'object' && kind !== 'module') throw new TypeError(`options must be an object, got ${kind}`)
   for (const option in options) {
     if (Object.hasOwn(known, option)) continue
     const names = Object.keys(known).join(', ').replace(/, (\w+)$/, ' or $1')
-    throw new TypeError(names ? `an option must be ${names}, got ${option}` : `this method has no options, got ${option}`)
+    const text = names ? `an option must be ${names}, got ${option}` : `this method has no options, got ${option}`
+    const isMeant = (name) => options[name] === undefined && resembles(option, name)
+    if (!mayBeSettings || Object.keys(names ? known : LOCK).some(isMeant)) throw new TypeError(text)
+    if (!ignored.has(option)) console.warn(`Holdfast ignores an option: ${text}`)
+    ignored.add(option)
   }
   const fields = {}
   for (const [option, otherwise] of Object.entries(known)) {
@@ -114,7 +132,7 @@ export class Holdfast {
   #headers
 
   constructor(options) {
-    let { url, key } = fieldsOf(options, optional('url key'))
+    let { url, key } = fieldsOf(options, optional('url key'), { mayBeSettings: true })
     const { HOLDFAST_HTTP_URL, HOLDFAST_API_KEY } = globalThis.process?.env ?? {}
     // The errors show neither value, because both may contain a secret.
     const [, scheme, rest] = TYPED_URL.exec(url ?? HOLDFAST_HTTP_URL ?? '') ?? []
@@ -136,7 +154,7 @@ export class Holdfast {
   /** Takes a lock, which is yours until you `release` it or its `signal` fires. `waitMs`: how long to wait while others
    * have it. `patienceMs`: how much longer to try while the service is unavailable. */
   async lock(name, options) {
-    return this.#take(Lock, '/v1/hold', { name, ...fieldsOf(options, LOCK) })
+    return this.#take(Lock, '/v1/hold', { name, ...fieldsOf(options, LOCK, { mayBeSettings: true }) })
   }
 
   /** Runs `work(run)` unless the job has already started in the current window of `everyMs`. */
@@ -203,13 +221,14 @@ export class Holdfast {
 
   /** The state of a lock: as it is now, then after each change. `for await` until you `break`. */
   async *watch(name, options) {
-    fieldsOf(options)
+    fieldsOf({ ...options }, {}, { mayBeSettings: true })
     yield* this.#follow(`/v1/watch?name=${encodeURIComponent(name)}`)
   }
 
   /** Who holds a name, and how many wait. It retries for up to 5 s while the service is unavailable. */
   async get(name, options) {
-    return call(this.#send.bind(this), '/v1/get', { name, ...fieldsOf(options) })
+    fieldsOf({ ...options }, {}, { mayBeSettings: true }) // Array.map passes an index.
+    return call(this.#send.bind(this), '/v1/get', { name })
   }
 
   async #change(path, body) {

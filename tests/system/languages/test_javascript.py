@@ -94,6 +94,23 @@ def run(program, cluster):
         assert [running.said(), running.said()] == ["ok", "(the end)"]
 
 
+def test_settings_object_with_other_fields_is_accepted_with_one_warning_for_each(cluster):
+    program = """
+const warned = []
+console.warn = (text) => warned.push(text.split(' ').at(-1))
+const settings = { key: process.env.HOLDFAST_API_KEY, apiKey: 'of a shop', ttlMs: 20000, ttl: 5, model: 'large' }
+const client = new Holdfast(settings)
+await client.withLock('settings', settings, () => client.get('settings', settings))
+await client.withLock('settings', await import('data:text/javascript,export const ttlMs = 20000'), () => {})
+await Promise.all(['settings'].map(client.get, client))
+assert.deepEqual(warned.sort(), Object.keys(settings).sort())
+for (const typo of ['ttl_ms', 'ttlSeconds', 'wiatMs', 'wait']) {
+  await assert.rejects(client.lock('settings', { [typo]: 1 }), TypeError)
+}
+"""
+    run(program, cluster)
+
+
 def test_every_field_of_a_hold_is_an_option_that_is_sent_and_declared(cluster):
     # /v1/hold rejects a session.
     fields = {field.name for field in msgspec.structs.fields(HoldLock)} - {"name", "resumable", "session"}
