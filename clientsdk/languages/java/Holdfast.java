@@ -12,10 +12,12 @@ import java.util.Set;
 import java.util.UUID;
 import java.util.concurrent.BlockingQueue;
 import java.util.concurrent.CompletableFuture;
+import java.util.concurrent.ExecutionException;
 import java.util.concurrent.Flow;
 import java.util.concurrent.LinkedBlockingQueue;
 import java.util.concurrent.ThreadLocalRandom;
 import java.util.concurrent.TimeUnit;
+import java.util.concurrent.TimeoutException;
 import java.util.concurrent.atomic.AtomicBoolean;
 import java.util.concurrent.atomic.AtomicLong;
 import java.util.concurrent.atomic.AtomicReference;
@@ -64,7 +66,7 @@ public final class Holdfast {
         }
     }
 
-    /** Thrown by {@link Lock#close} if the lock was lost. */
+    /** Thrown by {@link Lock#close} for a loss that the program has not observed. */
     public static final class LockLost extends RuntimeException {
         private static final long serialVersionUID = 1;
         private final String reason;
@@ -190,6 +192,7 @@ public final class Holdfast {
         private final long ttl, token;
         private volatile long until;
         private volatile Stream stream;
+        private volatile boolean isLossObserved;
 
         private Lock(String name, long ttl, Stream stream, String grant) {
             this.name = name;
@@ -207,6 +210,12 @@ public final class Holdfast {
         }
 
         public boolean held() {
+            if (isValid()) return true;
+            isLossObserved = true;
+            return false;
+        }
+
+        private boolean isValid() {
             if (now() >= until) ended.compareAndSet(null, "silent");
             return ended.get() == null;
         }
@@ -217,22 +226,67 @@ public final class Holdfast {
          * disconnected.
          */
         public CompletableFuture<String> lost() {
-            return lost.copy();
+            var loss = new Loss();
+            lost.thenAccept(reason -> {
+                if (loss.getNumberOfDependents() > 0) isLossObserved = true; // a callback, or a thread that waits
+                loss.complete(reason);
+            });
+            return loss.observe(loss);
+        }
+
+        /** Notes when the program reads the loss. A future that it merely keeps must not silence {@link #close}. */
+        private final class Loss extends CompletableFuture<String> {
+            private <T> T observe(T result) {
+                isDone();
+                return result;
+            }
+
+            @Override
+            public boolean isDone() {
+                if (!super.isDone()) return false;
+                if (lost.isDone() && !isCompletedExceptionally()) isLossObserved = true;
+                return true;
+            }
+
+            @Override
+            public String getNow(String otherwise) {
+                return isDone() ? join() : otherwise;
+            }
+
+            @Override
+            public String join() {
+                return observe(super.join());
+            }
+
+            @Override
+            public String get() throws InterruptedException, ExecutionException {
+                return observe(super.get());
+            }
+
+            @Override
+            public String get(long limit, TimeUnit unit) throws InterruptedException, ExecutionException, TimeoutException {
+                return observe(super.get(limit, unit));
+            }
+
+            @Override
+            public <T> CompletableFuture<T> newIncompleteFuture() { // Every method that adds a callback calls this.
+                return observe(new CompletableFuture<>());
+            }
         }
 
         /**
          * Releases the lock. Call it after a loss, too: the next in line gets the lock when you have stopped.
          *
-         * @throws LockLost if the lock was lost, even if the program has noticed that
+         * @throws LockLost if the lock was lost, and neither {@link #held} nor {@link #lost} has reported that
          */
         @Override
         public void close() {
             if (closed.getAndSet(true)) return;
-            if (held()) ended.compareAndSet(null, "");
+            if (isValid()) ended.compareAndSet(null, "");
             stream.close();
             String reason = ended.get();
             if (!secret.isEmpty() || reason.isEmpty() || reason.equals("left")) release();
-            if (!reason.isEmpty()) throw new LockLost(name, reason);
+            if (!reason.isEmpty() && !isLossObserved) throw new LockLost(name, reason);
         }
 
         /** If no attempt succeeds, the lock expires. */
@@ -278,7 +332,7 @@ public final class Holdfast {
         /** Follows the events while the lock is held. Resumes the hold when a stream ends or falls behind. */
         private void follow() throws InterruptedException {
             long due = (now() + until) / 2; // when to replace the stream
-            while (held()) {
+            while (isValid()) {
                 if (!secret.isEmpty() && now() >= due) {
                     stream.close();
                     stream = new Stream("/v1/hold/resume", "{" + grant() + ", \"ttl_ms\": " + ttl + "}", null);
@@ -287,7 +341,7 @@ public final class Holdfast {
                 }
                 long wait = (secret.isEmpty() ? until : Math.min(due, until)) - now();
                 Event event = stream.next(Math.min(wait, 1_000)); // Timers stand still while the machine sleeps.
-                if (event == null || !held()) continue;
+                if (event == null || !isValid()) continue;
                 String reason = field(event.data, "reason", field(event.data, "code", "disconnected"));
                 if (event.kind.equals("kept")) {
                     extend(event.data);

@@ -16,9 +16,8 @@ class Program {
                 if (i < arguments.length - 1) {
                     lock.lost().join();
                 }
-            } catch (Holdfast.LockLost lost) {
-                System.out.println("lost");
             }
+            if (i < arguments.length - 1) System.out.println("lost");
         }
         System.out.println("released");
     }

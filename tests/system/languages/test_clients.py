@@ -2,8 +2,8 @@
 
 Each language has a small program here, whose arguments are a TTL in seconds and lock names. The program acquires the
 locks one after the other, waiting for up to ten minutes, and prints ``held TOKEN`` for each. It holds each lock until
-the lock is lost, and then prints ``lost``: it swallows the loss and relies on the end of the block to report it. It
-releases the last lock at once and prints ``released``.
+the lock is lost, and then prints ``lost``: it swallows the loss and relies on the end of the block to report it,
+except in Java. It releases the last lock at once and prints ``released``.
 """
 
 from __future__ import annotations

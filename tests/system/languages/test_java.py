@@ -19,32 +19,42 @@ class Main {
     public static void main(String[] arguments) throws Exception {
         var holdfast = new Holdfast();
         var ttl = Duration.ofMinutes(2);
-        try (var lock = holdfast.hold("noticed", ttl, ttl)) {
-            System.out.println("held " + lock.token());
-            while (lock.held()) Thread.sleep(20);
-        } catch (Holdfast.LockLost lost) {
-            System.out.println(lost.reason());
-        }
-        try (var lock = holdfast.hold("unnoticed", ttl, ttl)) {
-            System.out.println("held " + lock.token());
-            // The client's threads end with the loss.
-            for (var thread : Thread.getAllStackTraces().keySet()) {
-                if (thread.getName().equals("holdfast")) thread.join();
+        for (var name : arguments) {
+            var outcome = "returned";
+            try (var lock = holdfast.hold(name, ttl, ttl)) {
+                var loss = lock.lost();
+                if (name.equals("callback")) loss.thenAccept(reason -> {});
+                if (!lock.held() || loss.isDone()) throw new AssertionError();
+                System.out.println("held " + lock.token());
+                // The client's threads end with the loss.
+                for (var thread : Thread.getAllStackTraces().keySet()) {
+                    if (thread.getName().equals("holdfast")) thread.join();
+                }
+                switch (name) {
+                    case "held" -> lock.held();
+                    case "isDone" -> loss.isDone();
+                    case "join" -> loss.join();
+                    case "get" -> loss.get();
+                    case "getNow" -> loss.getNow("");
+                    case "late-callback" -> loss.thenAccept(reason -> {});
+                }
+            } catch (Holdfast.LockLost lost) {
+                outcome = lost.reason();
             }
-        } catch (Holdfast.LockLost lost) {
-            System.out.println(lost.reason());
+            System.out.println(outcome);
         }
     }
 }
 """
 
 
-def test_close_throws_if_the_lock_was_lost_even_when_the_program_already_knows(cluster, tmp_path):
+def test_close_throws_only_for_a_loss_that_the_program_has_not_observed(cluster, tmp_path):
+    names = ["held", "isDone", "join", "get", "getNow", "callback", "late-callback", "unobserved"]
     (tmp_path / "Main.java").write_text(PROGRAM)
     subprocess.run(["javac", "-d", tmp_path, CLIENTS / "java/Holdfast.java", tmp_path / "Main.java"], check=True)
-    with Program(["java", "-cp", tmp_path, "Main"], cluster) as running:
-        for name in ("noticed", "unnoticed"):
+    with Program(["java", "-cp", tmp_path, "Main", *names], cluster) as running:
+        for name in names:
             running.token()
             break_lock(cluster, name)
             await_free(cluster, name)
-            assert running.said() == "forced"
+            assert running.said() == ("forced" if name == "unobserved" else "returned"), name
