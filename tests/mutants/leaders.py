@@ -7,7 +7,7 @@ from math import inf
 from holdfast._client.recipes import election, sigterm
 from holdfast._steps import windows
 from holdfast._steps.windows import Windows
-from holdfast._transport import exit_handlers
+from holdfast._transport import after_exit, exit_handlers
 
 from .mutant import Mutant, Promise, Selection, patch
 
@@ -41,6 +41,12 @@ MUTANTS = (
         Promise.LEADER,
         patch(exit_handlers, "_reasons_to_skip", []),
         _signalled("test_exit_handlers_release_nothing_while_a_daemon_thread_works"),
+    ),
+    Mutant(
+        "leader: the last release precedes the end of the process",
+        Promise.LEADER,
+        patch(after_exit, "_SENDER", after_exit._SENDER.replace("read -r _;", "")),
+        _signalled("test_leader_with_a_daemon_thread_releases_once_its_process_has_ended"),
     ),
     Mutant(
         "leader: outlives its lease after SIGTERM",

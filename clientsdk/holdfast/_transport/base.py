@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import weakref
 from collections.abc import Awaitable, Callable, Coroutine
 from functools import partial
 from math import inf
@@ -40,6 +41,8 @@ T = TypeVar("T")
 
 log = logging.getLogger("holdfast")
 
+all_links: Final[weakref.WeakSet[Connector]] = weakref.WeakSet()
+
 
 class Connector(Dialer):
     """The logic that all router transports share. Subclasses implement the I/O and the way in which callers wait.
@@ -72,6 +75,7 @@ class Connector(Dialer):
         self.core.on_throttled.append(self.throttle_log.note)
         self._is_reported_connected = False
         self._listeners: list[Callable[[bool], object]] = []
+        all_links.add(self)
 
     reporter: Reporter | None = None
     """The telemetry reporter, or None if the application does not use telemetry."""
@@ -88,6 +92,9 @@ class Connector(Dialer):
     releases_lazily = True
     """Whether ``release="lazy"`` has an effect. It must not if the client also acquires locks through the agent's own
     protocol, because such an acquire could overtake the release."""
+
+    releases_on_close = True
+    """Whether closing releases the locks. It must not while the threads of an interrupted leader can still work."""
 
     says_farewell = True
     """Whether the client releases its locks at program exit if it was not closed."""
@@ -234,7 +241,7 @@ class Connector(Dialer):
     async def _release_all(self) -> None:
         """Release all locks within ``FAREWELL_S``. A client that has locks uses that time to reconnect if necessary."""
         holds_locks = self.core.holds_locks
-        if self.core.connected or holds_locks:
+        if self.releases_on_close and (self.core.connected or holds_locks):
             self.core.release_all()
             await self._until_quiet(awaits_connection=holds_locks)
 

@@ -73,13 +73,18 @@ class BlockingConnection:
         """Queue a message for the next :meth:`flush`."""
         self.outbox.append(pack(kind, group, request, body))
 
-    def flush(self) -> None:
+    def take_output(self) -> bytes:
+        """Remove the queued messages, and return the bytes to write to the socket for them."""
         data = b"".join(self.outbox)
         self.outbox.clear()
         if self._tls is not None:
             if data:
                 self._tls.write(data)
             data = self._outgoing.read()
+        return data
+
+    def flush(self) -> None:
+        data = self.take_output()
         if self.unsent:
             data = self.unsent + data
         if not data:

@@ -12,6 +12,7 @@ from typing import Final
 import msgspec
 
 from holdfast._transport import confinement
+from holdfast._transport.blocking_connection import BlockingConnection
 from holdfast._transport.diagnosis import why_not_connected, why_not_greeted
 from holdfast._transport.dialing import Attempt, DialPlan
 from holdfast._transport.url import Address
@@ -69,6 +70,8 @@ class Dialer:
         """The error with which the service rejected the API key, if it did."""
         self._spread_until_s = -inf
         self._is_return_scheduled = False
+        self._last_router: tuple[Attempt, str] | None = None
+        """The attempt that opened the latest connection, and the address of its peer."""
 
     # Members that the subclasses implement.
 
@@ -217,6 +220,7 @@ class Dialer:
             # A request that is still on its way through the last router makes its group send events there.
             core.after(RESULT_MS, core.query_tickets)
         self._plan.connected(attempt)
+        self._last_router = attempt, peer
         core.on_work, core.trouble = None, f"the router at {peer} has returned no result"
         self._connected(attempt.welcome, peer)
         if attempt.probe is not None:
@@ -225,6 +229,23 @@ class Dialer:
             self._plan.settle()
         self._schedule_return()
         self._wake_dialer()
+
+    def second_connection(self, limit_s: float) -> BlockingConnection:
+        """Log in again at the latest router. Any thread may call this. Each step blocks for up to ``limit_s``."""
+        if self._last_router is None:
+            raise Unavailable(self.core.trouble)
+        attempt, peer = self._last_router
+        host, port = attempt.host
+        connection = BlockingConnection(peer.rpartition(":")[0] if port else host, port, host, self._context(), limit_s)
+        try:
+            connection.send(Msg.HELLO, 0, 1, self._hello_for(attempt))
+            connection.flush()
+            while Msg.WELCOME not in [kind for kind, *_ in connection.receive()]:
+                pass  # A router that rejects the key closes the connection.
+        except BaseException:
+            connection.abandon()
+            raise
+        return connection
 
     def _connected(self, welcome: Welcome, peer: str) -> None:
         self.core.set_router_time(welcome.wall_ms)

@@ -34,7 +34,7 @@ def at_end(farewell: Callable[[], None]) -> Callable[[], None]:
 
 
 def skip_farewells_if(applies: Callable[[], bool]) -> Callable[[], bool]:
-    """Skip the exit handlers if ``applies()`` is true at exit. The leases then expire instead of being released."""
+    """Skip the exit handlers if ``applies()`` is true at exit."""
     _reasons_to_skip.append(applies)
     return applies
 

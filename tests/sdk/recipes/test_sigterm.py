@@ -9,10 +9,14 @@ import subprocess
 import textwrap
 from collections.abc import Iterator
 from pathlib import Path
+from unittest import mock
 
 import pytest
 
 import holdfast.sync
+from holdfast.cluster import LocalCluster, Shape
+from holdfast.testing import fresh_tenant
+from tests.sdk.kit.test_isolation import agent_of
 from tests.support.polling import wait_until
 from tests.support.sampling import mostly_long
 
@@ -37,6 +41,8 @@ def work(steps=1):
         time.sleep(0.02)
 """
 FOR_EVER = 10**9
+SLOW_EXIT = "import atexit, time; atexit.register(time.sleep, 0.3)"
+"""An exit handler that runs after those of the SDK, while daemon threads still work."""
 
 
 @pytest.fixture(autouse=True)
@@ -301,10 +307,71 @@ def test_exit_handlers_release_nothing_while_a_daemon_thread_works(holds: str) -
         threading.Thread(target=hold, daemon=True).start()
         time.sleep(600)
     """
+    with python(SLOW_EXIT + program(source)) as process:
+        assert process.stdout is not None
+        assert process.stdout.readline() == b"\n"
+        assert steps_under_successor(process, signal.SIGTERM) == 0
+        assert process.returncode == 143
+
+
+WITH_DAEMON = {
+    "a closed client": QUIET["an idle pool"],
+    "an open client": QUIET["threads"],
+    "asyncio": QUIET["asyncio"],
+    "another lock of a closed client": """
+        with holdfast.sync.connect() as client, client.election("another", ttl=600).campaign():
+            lock = client.session(ttl=600).lock("e").acquire()
+            ready()
+            idle()
+    """,
+    "an ordinary exit": """
+        signal.signal(signal.SIGTERM, signal.SIG_IGN)
+        async def main():
+            return await (await holdfast.connect()).election("e", ttl=600).campaign().acquire()
+        leadership = asyncio.run(main())
+        ready()
+    """,
+}
+
+
+def check_handover_after_exit(kind: str) -> None:
+    daemon = f"        threading.Thread(target=work, args=[{FOR_EVER}], daemon=True).start()"
+    with python(SLOW_EXIT + program(daemon + WITH_DAEMON[kind])) as process:
+        assert process.stdout is not None
+        assert process.stdout.readline() == b"\n"
+        assert steps_under_successor(process, signal.SIGTERM) == 0
+
+
+@pytest.mark.parametrize("kind", mostly_long(WITH_DAEMON))
+def test_leader_with_a_daemon_thread_releases_once_its_process_has_ended(kind: str) -> None:
+    check_handover_after_exit(kind)
+
+
+@pytest.mark.long
+def test_release_after_exit_works_over_tls_and_through_an_agent() -> None:
+    with LocalCluster(shape=Shape(1, 1, 1), tls=True) as cluster, fresh_tenant(cluster):
+        check_handover_after_exit("a closed client")
+        with agent_of(cluster.url) as url, mock.patch.dict(os.environ, HOLDFAST_URL=url):
+            check_handover_after_exit("a closed client")
+
+
+@pytest.mark.long
+@pytest.mark.skipif(not Path("/proc/self/wchan").exists(), reason="needs /proc")
+@pytest.mark.parametrize(("call", "releases"), [("threading.Event().wait", True), ("ctypes.CDLL(None).sleep", False)])
+def test_main_process_of_a_container_releases_unless_a_thread_is_in_a_c_call(call: str, releases: bool) -> None:
+    source = f"""
+        import ctypes, holdfast._transport.after_exit
+        os.getppid = lambda: 1
+        holdfast._transport.after_exit._SENDER = ""  # the shell dies with the container
+        threading.Thread(target={call}, args=[600], daemon=True).start()
+        with holdfast.sync.connect() as client, client.election("e", ttl=600).campaign():
+            ready()
+            idle()
+    """
     with leader(source) as process, holdfast.sync.connect() as client:
         process.terminate()
-        assert process.wait(30) == 143
-        assert client.get("e").holders
+        assert process.communicate(timeout=30) == (b"", b"")
+        wait_until(lambda: client.get("e").held != releases, "the lock has the expected state")
 
 
 STUCK = {

@@ -2,7 +2,7 @@
 
 A leader that leaves its block normally has waited for its threads. SIGTERM, Ctrl-C and ``sys.exit`` interrupt that
 wait. In those cases the lock stays held and renewed until no thread can work. If the client is closed or the process
-ends before that, the lock is not released and its lease expires.
+exits before that, the client's locks are released once the process has ended.
 """
 
 from __future__ import annotations
@@ -17,7 +17,8 @@ from dataclasses import dataclass, field
 from math import inf
 from typing import Final
 
-from holdfast._transport.base import Connector
+from holdfast._transport.after_exit import release_after_exit
+from holdfast._transport.base import Connector, all_links
 from holdfast._transport.exit_handlers import skip_farewells_if
 from holdfast._util.clock import boottime_ms
 from holdfast._util.working_threads import queued_jobs, working_threads
@@ -102,7 +103,7 @@ async def wait_for_threads(link: Connector, seconds: float) -> None:
     """Delay the closing of a client while the threads of its interrupted leaders are working.
 
     The wait ends after ``seconds``, or at once if only daemon threads are left. If a thread may still be working at
-    that point, the client is disconnected, so that closing it releases no locks.
+    that point, the client is disconnected, and its locks are released only when the process has ended.
 
     If there was no SIGTERM, nothing ends the process before the lease expires. The wait then also continues while
     thread pools work through their queues.
@@ -127,6 +128,8 @@ async def wait_for_threads(link: Connector, seconds: float) -> None:
                     "the lease has expired: stop them before you close the client",
                 )
             link.core.stop("the client was closed while a leader's threads were still running")
+            link.releases_on_close = False
+            release_after_exit(link, only_renewed=False)
 
 
 def ms_until_succession() -> float:
@@ -140,9 +143,14 @@ def ms_until_succession() -> float:
 
 
 @skip_farewells_if
-def _threads_outlast_exit_handlers() -> bool:
-    """Return whether daemon threads would go on working under locks that the exit handlers release."""
-    return (_this_process().got_sigterm or bool(_leading())) and bool(working_threads())
+def _postpone_releases() -> bool:
+    """Release after the exit if daemon threads could still work during the exit handlers. Return True if so."""
+    if not ((_this_process().got_sigterm or _leading()) and working_threads()):
+        return False
+    for link in list(all_links):
+        if link.says_farewell:
+            release_after_exit(link, only_renewed=True)
+    return True
 
 
 def _leading(link: Connector | None = None) -> dict[Hold, int | None]:
