@@ -22,6 +22,8 @@ from holdfast._util import renamed as _renamed
 # isort: split
 from holdfast._client.client import Client
 from holdfast._client.connecting import Connecting, connect
+from holdfast._client.decorators import LockDecorator as LockDecorator
+from holdfast._client.decorators import OnceDecorator as OnceDecorator
 from holdfast._client.info import HolderInfo, LockInfo, MarkInfo, SessionInfo
 from holdfast._client.lock import Lock, Semaphore
 from holdfast._client.recipes.claims import Claim

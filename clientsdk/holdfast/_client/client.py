@@ -4,12 +4,14 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator, Callable, Iterable
 from datetime import tzinfo
+from functools import partial
 from types import TracebackType
-from typing import Any, Self
+from typing import Any, Self, overload
 
 import msgspec
 
 from holdfast._client import agent_lock, inspection, revoking
+from holdfast._client.decorators import LockDecorator, OnceDecorator
 from holdfast._client.factories import new_claim, new_lock, new_lock_set, new_once, new_semaphore, new_steal
 from holdfast._client.info import LockInfo, SessionInfo, lock_info, session_info
 from holdfast._client.lock import Lock, Semaphore
@@ -100,9 +102,23 @@ class Client:
 
     # Locks.
 
+    @overload
+    def lock(
+        self, name: str, *, ttl: Seconds = ..., wait: Seconds | None = ..., shared: bool = ...,
+        metadata: bytes | str = ..., lock_delay: Seconds = ..., session: Session | None = ..., reentrant: bool = ...,
+        renew: bool = ..., tree: bool = ..., release: Release = ..., max_duration: Seconds | None = ...,
+    ) -> Lock: ...  # fmt: skip
+
+    @overload
+    def lock(
+        self, name: Callable[..., str], *, ttl: Seconds = ..., wait: Seconds | None = ..., shared: bool = ...,
+        metadata: bytes | str = ..., lock_delay: Seconds = ..., session: Session | None = ..., reentrant: bool = ...,
+        renew: bool = ..., tree: bool = ..., release: Release = ..., max_duration: Seconds | None = ...,
+    ) -> LockDecorator[Lock]: ...  # fmt: skip
+
     def lock(
         self,
-        name: str,
+        name: str | Callable[..., str],
         *,
         ttl: Seconds = 30.0,
         wait: Seconds | None = None,
@@ -114,11 +130,13 @@ class Client:
         renew: bool = True,
         tree: bool = False,
         release: Release = "eager",
-    ) -> Lock:
+        max_duration: Seconds | None = None,
+    ) -> Lock | LockDecorator[Lock]:
         """Create a lock object. No request is sent until the lock is acquired.
 
         Args:
             name: The lock name, 1 to 512 bytes of UTF-8 without control characters.
+                For a decorator, this can be a function that computes the name from the arguments of each call.
             ttl: The duration of the lease in seconds, from 0.1 to 86,400.
             wait: The longest time to wait for the lock, in seconds. With 0 the client tries once, and with ``None`` it
                 waits up to 24 hours.
@@ -132,6 +150,7 @@ class Client:
                 ``{tag}``.
             release: With ``"lazy"``, a release returns at once and is sent with the next request, within 5 ms. Other
                 clients find the lock held until then. With ``"eager"``, a release waits for the response.
+            max_duration: The number of seconds after which the holder loses the lock, even if the lease is renewed.
 
         Returns:
             The lock, which is not held yet. Use it in ``async with``, or call :meth:`Lock.acquire`.
@@ -139,12 +158,18 @@ class Client:
         Raises:
             InvalidArgument: If an argument is invalid. An invalid name raises the subclass ``InvalidName``.
         """
+        if callable(name):
+            create = partial(
+                self.lock, ttl=ttl, wait=wait, shared=shared, metadata=metadata, lock_delay=lock_delay, session=session,
+                reentrant=reentrant, renew=renew, tree=tree, release=release, max_duration=max_duration,
+            )  # fmt: skip
+            return LockDecorator(name, create)
         if session is not None:
             return session.lock(
                 name, wait=wait, shared=shared, metadata=metadata, lock_delay=lock_delay, reentrant=reentrant,
-                tree=tree, release=release,
+                tree=tree, release=release, max_duration=max_duration,
             )  # fmt: skip
-        return new_lock(
+        lock = new_lock(
             self._lock_class,
             self._link,
             name,
@@ -159,6 +184,7 @@ class Client:
             tree,
             release,
         )
+        return lock if max_duration is None else lock._limited_to(max_duration)
 
     async def try_lock(
         self,
@@ -173,6 +199,7 @@ class Client:
         renew: bool = True,
         tree: bool = False,
         release: Release = "eager",
+        max_duration: Seconds | None = None,
     ) -> Lock | None:
         """Acquire a lock if that is possible without waiting.
 
@@ -189,6 +216,7 @@ class Client:
                 ``{tag}``.
             release: With ``"lazy"``, a release returns at once and is sent with the next request, within 5 ms. Other
                 clients find the lock held until then. With ``"eager"``, a release waits for the response.
+            max_duration: The number of seconds after which the holder loses the lock, even if the lease is renewed.
 
         Returns:
             The held lock, or ``None`` if other clients hold the name or wait for it.
@@ -200,7 +228,7 @@ class Client:
         """
         lock = self.lock(
             name, ttl=ttl, wait=0, shared=shared, metadata=metadata, lock_delay=lock_delay, session=session,
-            reentrant=reentrant, renew=renew, tree=tree, release=release,
+            reentrant=reentrant, renew=renew, tree=tree, release=release, max_duration=max_duration,
         )  # fmt: skip
         try:
             await lock.acquire()
@@ -209,9 +237,23 @@ class Client:
         lock.handed_out = True
         return lock
 
+    @overload
+    def semaphore(
+        self, name: str, capacity: int, permits: int = ..., *, ttl: Seconds = ..., wait: Seconds | None = ...,
+        metadata: bytes | str = ..., lock_delay: Seconds = ..., session: Session | None = ..., renew: bool = ...,
+        release: Release = ..., max_duration: Seconds | None = ...,
+    ) -> Semaphore: ...  # fmt: skip
+
+    @overload
+    def semaphore(
+        self, name: Callable[..., str], capacity: int, permits: int = ..., *, ttl: Seconds = ...,
+        wait: Seconds | None = ..., metadata: bytes | str = ..., lock_delay: Seconds = ...,
+        session: Session | None = ..., renew: bool = ..., release: Release = ..., max_duration: Seconds | None = ...,
+    ) -> LockDecorator[Semaphore]: ...  # fmt: skip
+
     def semaphore(
         self,
-        name: str,
+        name: str | Callable[..., str],
         capacity: int,
         permits: int = 1,
         *,
@@ -222,11 +264,13 @@ class Client:
         session: Session | None = None,
         renew: bool = True,
         release: Release = "eager",
-    ) -> Semaphore:
+        max_duration: Seconds | None = None,
+    ) -> Semaphore | LockDecorator[Semaphore]:
         """Create a lock object for some permits of a semaphore. No request is sent until it is acquired.
 
         Args:
             name: The lock name, 1 to 512 bytes of UTF-8 without control characters.
+                For a decorator, this can be a function that computes the name from the arguments of each call.
             capacity: The total number of permits, at most 1,000,000. All users of the semaphore must pass the same
                 value.
             permits: The number of permits to acquire, from 1 to ``capacity``.
@@ -239,6 +283,7 @@ class Client:
             renew: Whether the client renews the lease automatically. If false, call :meth:`Lock.renew` yourself.
             release: With ``"lazy"``, a release returns at once and is sent with the next request, within 5 ms. Other
                 clients find the lock held until then. With ``"eager"``, a release waits for the response.
+            max_duration: The number of seconds after which the holder loses the lock, even if the lease is renewed.
 
         Returns:
             The semaphore, which is not held yet. It is acquired and released like a lock.
@@ -246,11 +291,18 @@ class Client:
         Raises:
             InvalidArgument: If an argument is invalid. An invalid name raises the subclass ``InvalidName``.
         """
+        if callable(name):
+            create = partial(
+                self.semaphore, capacity=capacity, permits=permits, ttl=ttl, wait=wait, metadata=metadata,
+                lock_delay=lock_delay, session=session, renew=renew, release=release, max_duration=max_duration,
+            )  # fmt: skip
+            return LockDecorator(name, create)
         if session is not None:
             return session.semaphore(
-                name, capacity, permits, wait=wait, metadata=metadata, lock_delay=lock_delay, release=release
-            )
-        return new_semaphore(
+                name, capacity, permits, wait=wait, metadata=metadata, lock_delay=lock_delay, release=release,
+                max_duration=max_duration,
+            )  # fmt: skip
+        lock = new_semaphore(
             self._semaphore_class,
             self._link,
             name,
@@ -264,6 +316,7 @@ class Client:
             renew,
             release,
         )
+        return lock if max_duration is None else lock._limited_to(max_duration)
 
     def session(self, *, ttl: Seconds = 30.0, metadata: bytes | str = b"") -> Session:
         """Create a session, which holds any number of locks under one lease.
@@ -293,6 +346,7 @@ class Client:
         reason: str = "",
         now: bool = False,
         renew: bool = True,
+        max_duration: Seconds | None = None,
     ) -> Lock:
         """Take a lock from its current holder and acquire it ahead of all waiters.
 
@@ -310,6 +364,7 @@ class Client:
             now: Whether to pass the lock on at once, without waiting for the holder to stop. Two clients can then rely
                 on the lock at the same time, and only the fencing token protects the resource.
             renew: Whether the client renews the lease automatically. If false, call :meth:`Lock.renew` yourself.
+            max_duration: The number of seconds after which the holder loses the lock, even if the lease is renewed.
 
         Returns:
             The held lock.
@@ -322,9 +377,8 @@ class Client:
             Unavailable: If the service did not respond within the client's ``timeout``.
         """
         core = session.core if session is not None else None
-        lock = await new_steal(
-            self._lock_class, self._link, name, ttl, wait, metadata, core, reason, now, renew
-        ).acquire()
+        lock = new_steal(self._lock_class, self._link, name, ttl, wait, metadata, core, reason, now, renew)
+        await lock._limited_to(max_duration).acquire()
         lock.end_steal()
         if now and self._agent is not None:
             await revoking.notify_of_steal(self._link, name, lock._hold.token, reason, self._agent)
@@ -396,9 +450,23 @@ class Client:
 
     # Recipes (docs/guide/recipes.md).
 
+    @overload
+    def once(
+        self, name: str, *, every: Seconds, timezone: str | tzinfo | None = ..., offset: Seconds = ...,
+        tolerance: Seconds = ..., retry: bool = ..., ttl: Seconds = ..., wait: Seconds | None = ...,
+        metadata: bytes | str = ..., max_duration: Seconds | None = ...,
+    ) -> Once: ...  # fmt: skip
+
+    @overload
+    def once(
+        self, name: Callable[..., str], *, every: Seconds, timezone: str | tzinfo | None = ..., offset: Seconds = ...,
+        tolerance: Seconds = ..., retry: bool = ..., ttl: Seconds = ..., wait: Seconds | None = ...,
+        metadata: bytes | str = ..., max_duration: Seconds | None = ...,
+    ) -> OnceDecorator[Once]: ...  # fmt: skip
+
     def once(
         self,
-        name: str,
+        name: str | Callable[..., str],
         *,
         every: Seconds,
         timezone: str | tzinfo | None = None,
@@ -408,7 +476,8 @@ class Client:
         ttl: Seconds = 30.0,
         wait: Seconds | None = 0,
         metadata: bytes | str = b"",
-    ) -> Once:
+        max_duration: Seconds | None = None,
+    ) -> Once | OnceDecorator[Once]:
         """Create a guard that starts a job at most once in each time window, however many hosts try.
 
         Use the result in ``async with`` or as a decorator. If the caller is not the one to run the job, the block
@@ -419,6 +488,7 @@ class Client:
 
         Args:
             name: The name of the job, which is also the name of its lock.
+                For a decorator, this can be a function that computes the name from the arguments of each call.
             every: The length of a window in seconds, from 0.1 seconds to 366 days.
             timezone: The time zone whose clock the windows follow, such as ``"Europe/Berlin"``. The default is UTC.
             offset: The number of seconds by which the windows are shifted from midnight or the full hour. It must be
@@ -430,6 +500,7 @@ class Client:
             wait: The longest time to wait for a run that is still in progress, in seconds. With ``None`` the client
                 waits up to 24 hours.
             metadata: Up to 1 KiB of data, which other clients see when they inspect the lock.
+            max_duration: The number of seconds after which a run loses its lock, even if the lease is renewed.
 
         Returns:
             The guard, which is not acquired yet.
@@ -437,7 +508,14 @@ class Client:
         Raises:
             InvalidArgument: If an argument is invalid. An invalid name raises the subclass ``InvalidName``.
         """
-        return new_once(Once, self._link, name, every, retry, ttl, wait, metadata, timezone, offset, tolerance)
+        if callable(name):
+            create = partial(
+                self.once, every=every, timezone=timezone, offset=offset, tolerance=tolerance, retry=retry, ttl=ttl,
+                wait=wait, metadata=metadata, max_duration=max_duration,
+            )  # fmt: skip
+            return OnceDecorator(name, create)
+        once = new_once(Once, self._link, name, every, retry, ttl, wait, metadata, timezone, offset, tolerance)
+        return once._limited_to(max_duration)
 
     def claim_any(
         self,
@@ -448,6 +526,7 @@ class Client:
         wait: Seconds | None = None,
         metadata: bytes | str = b"",
         lock_delay: Seconds = 0.0,
+        max_duration: Seconds | None = None,
     ) -> Claim:
         """Create a lock on any one of several names. No request is sent until it is acquired.
 
@@ -459,6 +538,7 @@ class Client:
                 it waits without a limit.
             metadata: Up to 1 KiB of data, which other clients see when they inspect the lock.
             lock_delay: The number of seconds, at most 60, for which the name stays closed if the lease expires.
+            max_duration: The number of seconds after which the holder loses the lock, even if the lease is renewed.
 
         Returns:
             The claim, which is not held yet. Use it like a lock. Once it is held, :attr:`Claim.name` is the chosen
@@ -467,7 +547,8 @@ class Client:
         Raises:
             InvalidArgument: If an argument is invalid. An invalid name raises the subclass ``InvalidName``.
         """
-        return new_claim(Claim, self._link, names, prefix, ttl, wait, metadata, lock_delay, self._claimed)
+        claim = new_claim(Claim, self._link, names, prefix, ttl, wait, metadata, lock_delay, self._claimed)
+        return claim._limited_to(max_duration)
 
     async def try_any(
         self,
@@ -477,6 +558,7 @@ class Client:
         ttl: Seconds = 30.0,
         metadata: bytes | str = b"",
         lock_delay: Seconds = 0.0,
+        max_duration: Seconds | None = None,
     ) -> Claim | None:
         """Acquire any one of several names if that is possible without waiting.
 
@@ -486,6 +568,7 @@ class Client:
             ttl: The duration of the lease in seconds, from 0.1 to 86,400.
             metadata: Up to 1 KiB of data, which other clients see when they inspect the lock.
             lock_delay: The number of seconds, at most 60, for which the name stays closed if the lease expires.
+            max_duration: The number of seconds after which the holder loses the lock, even if the lease is renewed.
 
         Returns:
             The held claim, or ``None`` if no name is free.
@@ -495,7 +578,9 @@ class Client:
             Unavailable: If the service did not respond within the client's ``timeout``.
             QuotaExceeded: If a quota of the tenant is used up.
         """
-        claim = self.claim_any(names, prefix=prefix, ttl=ttl, wait=0, metadata=metadata, lock_delay=lock_delay)
+        claim = self.claim_any(
+            names, prefix=prefix, ttl=ttl, wait=0, metadata=metadata, lock_delay=lock_delay, max_duration=max_duration
+        )
         try:
             claim = await claim.acquire()
         except LockTimeout:
@@ -539,28 +624,43 @@ class Client:
         """
         return await claims.withdraw(self._link, names)
 
+    @overload
+    def lock_all(
+        self, names: Iterable[str], *, ttl: Seconds = ..., wait: Seconds | None = ..., shared: bool = ...,
+        metadata: bytes | str = ..., lock_delay: Seconds = ..., max_duration: Seconds | None = ...,
+    ) -> LockSet: ...  # fmt: skip
+
+    @overload
+    def lock_all(
+        self, names: Callable[..., Iterable[str]], *, ttl: Seconds = ..., wait: Seconds | None = ...,
+        shared: bool = ..., metadata: bytes | str = ..., lock_delay: Seconds = ..., max_duration: Seconds | None = ...,
+    ) -> LockDecorator[LockSet]: ...  # fmt: skip
+
     def lock_all(
         self,
-        names: Iterable[str],
+        names: Iterable[str] | Callable[..., Iterable[str]],
         *,
         ttl: Seconds = 30.0,
         wait: Seconds | None = None,
         shared: bool = False,
         metadata: bytes | str = b"",
         lock_delay: Seconds = 0.0,
-    ) -> LockSet:
+        max_duration: Seconds | None = None,
+    ) -> LockSet | LockDecorator[LockSet]:
         """Create a lock on several names, which acquires either all of them or none.
 
         Callers of this method never deadlock with each other. No request is sent until the set is acquired.
 
         Args:
             names: The lock names, 1 to 1,024 of them. Their order does not matter, and duplicates are ignored.
+                For a decorator, this can be a function that computes the names from the arguments of each call.
             ttl: The duration of the lease in seconds, from 0.1 to 86,400.
             wait: The longest time to wait for all the locks, in seconds. With 0 the client tries once, and with
                 ``None`` it waits up to 24 hours for each lock.
             shared: Whether to hold the lock together with other shared holders, instead of exclusively.
             metadata: Up to 1 KiB of data, which other clients see when they inspect the lock.
             lock_delay: The number of seconds, at most 60, for which the name stays closed if the lease expires.
+            max_duration: The number of seconds after which the holder loses the lock, even if the lease is renewed.
 
         Returns:
             The set, which is not held yet. Use it like a lock, and read the fencing tokens from :attr:`LockSet.tokens`.
@@ -568,14 +668,22 @@ class Client:
         Raises:
             InvalidArgument: If an argument is invalid. An invalid name raises the subclass ``InvalidName``.
         """
-        return new_lock_set(LockSet, self._link, names, ttl, wait, shared, metadata, lock_delay, self._contended)
+        if callable(names) and not isinstance(names, Iterable):
+            create = partial(
+                self.lock_all, ttl=ttl, wait=wait, shared=shared, metadata=metadata, lock_delay=lock_delay,
+                max_duration=max_duration,
+            )  # fmt: skip
+            return LockDecorator(names, create, example=["name"])
+        locks = new_lock_set(LockSet, self._link, names, ttl, wait, shared, metadata, lock_delay, self._contended)
+        return locks._limited_to(max_duration)
 
-    def election(self, name: str, *, ttl: Seconds = 10.0) -> Election:
+    def election(self, name: str, *, ttl: Seconds = 10.0, max_duration: Seconds | None = None) -> Election:
         """Return a leader election, in which the caller can campaign or observe the leader. No request is sent.
 
         Args:
             name: The name of the election, which is also the name of its lock.
             ttl: The duration of the leader's lease in seconds. A leader that has crashed is replaced within this time.
+            max_duration: The number of seconds after which a leader loses its term, even if the lease is renewed.
 
         Returns:
             The election.
@@ -584,7 +692,7 @@ class Client:
             InvalidArgument: If an argument is invalid. An invalid name raises the subclass ``InvalidName``.
         """
         check_name(name)
-        return Election(self._link, name, ttl_ms_of(ttl), self._terms)
+        return Election(self._link, name, ttl_ms_of(ttl), self._terms, max_duration)
 
     async def gate(self, resource: str, token: int, *, keep: Seconds | None = GATE_KEPT) -> None:
         """Check that no higher fencing token has been used for a resource, and record this one.

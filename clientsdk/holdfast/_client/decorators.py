@@ -2,15 +2,21 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Coroutine
-from contextlib import AbstractAsyncContextManager, AbstractContextManager
+from collections.abc import Callable, Coroutine, Iterator
+from contextlib import AbstractAsyncContextManager, AbstractContextManager, contextmanager, suppress
+from contextvars import ContextVar
 from functools import wraps
 from inspect import isasyncgenfunction, iscoroutinefunction, isgeneratorfunction
-from typing import Any, ParamSpec
+from typing import TYPE_CHECKING, Any, Generic, NoReturn, ParamSpec, TypeVar, cast, overload
 
-from holdfast.errors import InvalidArgument, NotDue
+from holdfast.errors import InvalidArgument, InvalidName, NotDue, NotHeld
+
+from .base_lock import BaseLock
+from .call_names import CallNamer
 
 P = ParamSpec("P")
+T = TypeVar("T")
+L = TypeVar("L", bound=BaseLock[Any])
 
 
 def locked_function(lock: AbstractContextManager[Any, None], work: Callable[P, Any]) -> Callable[P, Any]:
@@ -56,3 +62,119 @@ def locked_coroutine_function(
             return None
 
     return under_the_lock
+
+
+class _PerCall(Generic[L]):
+    """A decorator that creates a lock object for each call, with ``create(name)``."""
+
+    def __init__(self, name: Callable[..., Any], create: Callable[[Any], L], example: object = "{name}") -> None:
+        if iscoroutinefunction(name):
+            raise InvalidArgument(f"name must be a string or an ordinary function, got the coroutine function {name!r}")
+        self._name = name
+        self._create = create
+        self._example: Any = create(example)
+        """A lock that is never acquired. It rejects invalid arguments and functions before the first call."""
+        self._current: ContextVar[L] = ContextVar("holdfast lock of the call")
+
+    @property
+    def current(self) -> L:
+        """The lock object of the running call, which has ``held``, ``lost`` and the other members of a lock.
+
+        Raises:
+            NotHeld: If the caller is not inside a decorated function, or in a task that it has started.
+        """
+        try:
+            return self._current.get()
+        except LookupError:
+            raise NotHeld("this lock takes its name from a call, and is held only in the decorated function") from None
+
+    @property
+    def token(self) -> int:
+        """The fencing token of the running call.
+
+        Raises:
+            LockLost: If the lock was lost.
+            NotHeld: If the caller is not inside a decorated function, or in a task that it has started.
+        """
+        return self.current.token
+
+    def _decorate(self, work: Callable[..., Any]) -> Any:
+        self._example(work)
+        namer = CallNamer(self._name, work)
+
+        @contextmanager
+        def locked_work(args: tuple[Any, ...], kwargs: dict[str, Any]) -> Iterator[Any]:
+            name = namer.name_of(args, kwargs)
+            if callable(name):
+                raise InvalidName(f"the result of a name function must be a lock name, got the function {name!r}")
+            lock: Any = self._create(name)
+            outer = self._current.set(lock)
+            try:
+                yield lock(work)
+            finally:
+                with suppress(ValueError):  # The garbage collector closes an abandoned coroutine in another context.
+                    self._current.reset(outer)
+
+        def function(*args: Any, **kwargs: Any) -> Any:
+            with locked_work(args, kwargs) as run:
+                return run(*args, **kwargs)
+
+        async def coroutine_function(*args: Any, **kwargs: Any) -> Any:
+            with locked_work(args, kwargs) as run:
+                return await run(*args, **kwargs)
+
+        wrapper: Any = wraps(work)(coroutine_function if iscoroutinefunction(work) else function)
+        wrapper.__signature__ = namer.signature  # Celery checks arguments without following ``__wrapped__``.
+        return wrapper
+
+    def _refuse(self, *args: object, **kwargs: object) -> NoReturn:
+        """Reject the use of a decorator as a lock object.
+
+        :meta private:
+        """
+        raise InvalidArgument("name must be a string unless the lock decorates a function, got a function")
+
+    if not TYPE_CHECKING:
+        acquire = __enter__ = __exit__ = __aenter__ = __aexit__ = _refuse
+
+
+class LockDecorator(_PerCall[L]):
+    """A decorator that takes the lock's name from each call. Pass a function as the name to create it."""
+
+    def __call__(self, work: Callable[P, T]) -> Callable[P, T]:
+        """Decorate a function, so that each call of it runs under the lock that its arguments select.
+
+        Args:
+            work: The function to decorate. For an asyncio client it must be a coroutine function.
+
+        Returns:
+            The decorated function.
+
+        Raises:
+            InvalidArgument: If ``work`` is of the wrong kind, or lacks a parameter of the name function.
+        """
+        return cast("Callable[P, T]", self._decorate(work))
+
+
+class OnceDecorator(_PerCall[L]):
+    """A decorator that takes the job's name from each call. Pass a function to ``once`` to create it."""
+
+    @overload
+    def __call__(self, work: Callable[P, Coroutine[Any, Any, T]]) -> Callable[P, Coroutine[Any, Any, T | None]]: ...
+
+    @overload
+    def __call__(self, work: Callable[P, T]) -> Callable[P, T | None]: ...
+
+    def __call__(self, work: Callable[P, Any]) -> Any:
+        """Decorate a function, so that it runs only when the job that its arguments select is due.
+
+        Args:
+            work: The function to decorate. For an asyncio client it must be a coroutine function.
+
+        Returns:
+            The decorated function. A call that is not due does nothing and returns ``None``.
+
+        Raises:
+            InvalidArgument: If ``work`` is of the wrong kind, or lacks a parameter of the name function.
+        """
+        return self._decorate(work)

@@ -5,9 +5,11 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Callable
 from dataclasses import dataclass
+from functools import partial
 from types import TracebackType
-from typing import TYPE_CHECKING, Self
+from typing import TYPE_CHECKING, Self, overload
 
+from holdfast._client.decorators import LockDecorator
 from holdfast._client.factories import new_lock, new_semaphore
 from holdfast._client.lock import Lock, Semaphore
 from holdfast._client.signals import Signal
@@ -108,9 +110,23 @@ class Session:
         if self._lost.value is not None:
             self._link.tell(callback, self._lost.value)
 
+    @overload
+    def lock(
+        self, name: str, *, wait: Seconds | None = ..., shared: bool = ..., metadata: bytes | str = ...,
+        lock_delay: Seconds = ..., reentrant: bool = ..., tree: bool = ..., release: Release = ...,
+        max_duration: Seconds | None = ...,
+    ) -> Lock: ...  # fmt: skip
+
+    @overload
+    def lock(
+        self, name: Callable[..., str], *, wait: Seconds | None = ..., shared: bool = ..., metadata: bytes | str = ...,
+        lock_delay: Seconds = ..., reentrant: bool = ..., tree: bool = ..., release: Release = ...,
+        max_duration: Seconds | None = ...,
+    ) -> LockDecorator[Lock]: ...  # fmt: skip
+
     def lock(
         self,
-        name: str,
+        name: str | Callable[..., str],
         *,
         wait: Seconds | None = None,
         shared: bool = False,
@@ -119,11 +135,13 @@ class Session:
         reentrant: bool = False,
         tree: bool = False,
         release: Release = "eager",
-    ) -> Lock:
+        max_duration: Seconds | None = None,
+    ) -> Lock | LockDecorator[Lock]:
         """Create a lock object that uses the session's lease. No request is sent until the lock is acquired.
 
         Args:
             name: The lock name, 1 to 512 bytes of UTF-8 without control characters.
+                For a decorator, this can be a function that computes the name from the arguments of each call.
             wait: The longest time to wait for the lock, in seconds. With 0 the client tries once, and with ``None`` it
                 waits up to 24 hours.
             shared: Whether to hold the lock together with other shared holders, instead of exclusively.
@@ -134,6 +152,7 @@ class Session:
                 ``{tag}``.
             release: With ``"lazy"``, a release returns at once and is sent with the next request, within 5 ms. Other
                 clients find the lock held until then. With ``"eager"``, a release waits for the response.
+            max_duration: The number of seconds after which the holder loses the lock, even if the lease is renewed.
 
         Returns:
             The lock, which is not held yet.
@@ -141,14 +160,34 @@ class Session:
         Raises:
             InvalidArgument: If an argument is invalid. An invalid name raises the subclass ``InvalidName``.
         """
+        if callable(name):
+            create = partial(
+                self.lock, wait=wait, shared=shared, metadata=metadata, lock_delay=lock_delay, reentrant=reentrant,
+                tree=tree, release=release, max_duration=max_duration,
+            )  # fmt: skip
+            return LockDecorator(name, create)
         self._follow_restart()
-        return new_lock(
+        lock = new_lock(
             Lock, self._link, name, 0, wait, shared, metadata, lock_delay, self._core, reentrant, True, tree, release
         )
+        return lock if max_duration is None else lock._limited_to(max_duration)
+
+    @overload
+    def semaphore(
+        self, name: str, capacity: int, permits: int = ..., *, wait: Seconds | None = ..., metadata: bytes | str = ...,
+        lock_delay: Seconds = ..., release: Release = ..., max_duration: Seconds | None = ...,
+    ) -> Semaphore: ...  # fmt: skip
+
+    @overload
+    def semaphore(
+        self, name: Callable[..., str], capacity: int, permits: int = ..., *, wait: Seconds | None = ...,
+        metadata: bytes | str = ..., lock_delay: Seconds = ..., release: Release = ...,
+        max_duration: Seconds | None = ...,
+    ) -> LockDecorator[Semaphore]: ...  # fmt: skip
 
     def semaphore(
         self,
-        name: str,
+        name: str | Callable[..., str],
         capacity: int,
         permits: int = 1,
         *,
@@ -156,11 +195,13 @@ class Session:
         metadata: bytes | str = b"",
         lock_delay: Seconds = 0.0,
         release: Release = "eager",
-    ) -> Semaphore:
+        max_duration: Seconds | None = None,
+    ) -> Semaphore | LockDecorator[Semaphore]:
         """Create a lock object for some permits of a semaphore, which uses the session's lease.
 
         Args:
             name: The lock name, 1 to 512 bytes of UTF-8 without control characters.
+                For a decorator, this can be a function that computes the name from the arguments of each call.
             capacity: The total number of permits, at most 1,000,000. All users of the semaphore must pass the same
                 value.
             permits: The number of permits to acquire, from 1 to ``capacity``.
@@ -170,6 +211,7 @@ class Session:
             lock_delay: The number of seconds, at most 60, for which the name stays closed if the lease expires.
             release: With ``"lazy"``, a release returns at once and is sent with the next request, within 5 ms. Other
                 clients find the lock held until then. With ``"eager"``, a release waits for the response.
+            max_duration: The number of seconds after which the holder loses the lock, even if the lease is renewed.
 
         Returns:
             The semaphore, which is not held yet.
@@ -177,10 +219,17 @@ class Session:
         Raises:
             InvalidArgument: If an argument is invalid. An invalid name raises the subclass ``InvalidName``.
         """
+        if callable(name):
+            create = partial(
+                self.semaphore, capacity=capacity, permits=permits, wait=wait, metadata=metadata, lock_delay=lock_delay,
+                release=release, max_duration=max_duration,
+            )  # fmt: skip
+            return LockDecorator(name, create)
         self._follow_restart()
-        return new_semaphore(
+        lock = new_semaphore(
             Semaphore, self._link, name, capacity, permits, 0, wait, metadata, lock_delay, self._core, True, release
         )
+        return lock if max_duration is None else lock._limited_to(max_duration)
 
     async def end(self) -> None:
         """Release all locks of the session. The session cannot be used afterwards.

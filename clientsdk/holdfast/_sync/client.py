@@ -4,19 +4,22 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator
 from datetime import tzinfo
+from functools import partial
 from types import TracebackType
-from typing import Any, Self
+from typing import Any, Self, overload
 
 import holdfast
+from holdfast._client.decorators import LockDecorator, OnceDecorator
 from holdfast._client.factories import new_claim, new_lock, new_lock_set, new_once, new_semaphore, new_steal
 from holdfast._client.info import LockInfo, SessionInfo
 from holdfast._client.reprs import client_repr
 from holdfast._client.revoking import force_release, notify_of_steal
 from holdfast._steps.gate import GATE_KEPT
 from holdfast._sync.process import ProcessClient
-from holdfast._util.arguments import Release, Seconds, max_hold_ms_of
+from holdfast._util.arguments import Release, Seconds, max_duration_ms_of, max_hold_ms_of
 from holdfast._util.blocks import Block, watch_block, watched
 from holdfast.errors import LockTimeout
+from holdfast.protocol.agent import MAX_HOLD_MS_MAX
 from holdfast.protocol.limits import LIST_PAGE_MAX
 
 from .lock import Lock
@@ -97,9 +100,25 @@ class Client:
 
     # Locks. The agent supports neither sessions nor tree locks, so those pass through it to a router.
 
+    @overload
+    def lock(
+        self, name: str, *, ttl: Seconds = ..., wait: Seconds | None = ..., shared: bool = ...,
+        metadata: bytes | str = ..., lock_delay: Seconds = ..., session: Session | None = ..., reentrant: bool = ...,
+        renew: bool = ..., tree: bool = ..., max_hold: Seconds | None = ..., release: Release = ...,
+        max_duration: Seconds | None = ...,
+    ) -> Lock: ...  # fmt: skip
+
+    @overload
+    def lock(
+        self, name: Callable[..., str], *, ttl: Seconds = ..., wait: Seconds | None = ..., shared: bool = ...,
+        metadata: bytes | str = ..., lock_delay: Seconds = ..., session: Session | None = ..., reentrant: bool = ...,
+        renew: bool = ..., tree: bool = ..., max_hold: Seconds | None = ..., release: Release = ...,
+        max_duration: Seconds | None = ...,
+    ) -> LockDecorator[Lock]: ...  # fmt: skip
+
     def lock(
         self,
-        name: str,
+        name: str | Callable[..., str],
         *,
         ttl: Seconds = 30.0,
         wait: Seconds | None = None,
@@ -112,11 +131,13 @@ class Client:
         tree: bool = False,
         max_hold: Seconds | None = None,
         release: Release = "eager",
-    ) -> Lock:
+        max_duration: Seconds | None = None,
+    ) -> Lock | LockDecorator[Lock]:
         """Create a lock object. No request is sent until the lock is acquired.
 
         Args:
             name: The lock name, 1 to 512 bytes of UTF-8 without control characters.
+                For a decorator, this can be a function that computes the name from the arguments of each call.
             ttl: The duration of the lease in seconds, from 0.1 to 86,400.
             wait: The longest time to wait for the lock, in seconds. With 0 the client tries once, and with ``None`` it
                 waits up to 24 hours.
@@ -129,10 +150,11 @@ class Client:
             tree: Whether the lock also conflicts with the tree locks above and below its name. The name must have a
                 ``{tag}``.
             max_hold: The longest time for which an agent renews the lock without receiving a message from this process,
-                in seconds. The agent's own limit also applies. Without an agent, the lock of an unresponsive process
-                expires after ``ttl``.
+                in seconds. The agent's own limit also applies. Without an agent it has no effect, and the client keeps
+                renewing while the program hangs: use ``max_duration`` for that.
             release: With ``"lazy"``, a release returns at once and is sent with the next request, within 5 ms. Other
                 clients find the lock held until then. With ``"eager"``, a release waits for the response.
+            max_duration: The number of seconds after which the holder loses the lock, even if the lease is renewed.
 
         Returns:
             The lock, which is not held yet. Use it in ``with``, or call :meth:`Lock.acquire`.
@@ -140,16 +162,25 @@ class Client:
         Raises:
             InvalidArgument: If an argument is invalid. An invalid name raises the subclass ``InvalidName``.
         """
-        max_hold_ms = 0 if max_hold is None else max_hold_ms_of(max_hold)
+        if callable(name):
+            create = partial(
+                self.lock, ttl=ttl, wait=wait, shared=shared, metadata=metadata, lock_delay=lock_delay, session=session,
+                reentrant=reentrant, renew=renew, tree=tree, max_hold=max_hold, release=release,
+                max_duration=max_duration,
+            )  # fmt: skip
+            return LockDecorator(name, create)
+        max_hold_ms = 0 if max_hold is None and max_duration is None else _max_hold_ms(max_hold, max_duration)
         if session is not None:
             return session.lock(
                 name, wait=wait, shared=shared, metadata=metadata, lock_delay=lock_delay, reentrant=reentrant,
-                tree=tree, release=release,
+                tree=tree, release=release, max_duration=max_duration,
             )  # fmt: skip
         holder = self._process if tree else self._holder
         lock = new_lock(
             Lock, holder.link, name, ttl, wait, shared, metadata, lock_delay, None, reentrant, renew, tree, release
         )
+        if max_duration is not None:
+            lock._limited_to(max_duration)
         return lock._bind(holder, None, max_hold_ms)
 
     def try_lock(
@@ -166,6 +197,7 @@ class Client:
         tree: bool = False,
         max_hold: Seconds | None = None,
         release: Release = "eager",
+        max_duration: Seconds | None = None,
     ) -> Lock | None:
         """Acquire a lock if that is possible without waiting.
 
@@ -181,10 +213,11 @@ class Client:
             tree: Whether the lock also conflicts with the tree locks above and below its name. The name must have a
                 ``{tag}``.
             max_hold: The longest time for which an agent renews the lock without receiving a message from this process,
-                in seconds. The agent's own limit also applies. Without an agent, the lock of an unresponsive process
-                expires after ``ttl``.
+                in seconds. The agent's own limit also applies. Without an agent it has no effect, and the client keeps
+                renewing while the program hangs: use ``max_duration`` for that.
             release: With ``"lazy"``, a release returns at once and is sent with the next request, within 5 ms. Other
                 clients find the lock held until then. With ``"eager"``, a release waits for the response.
+            max_duration: The number of seconds after which the holder loses the lock, even if the lease is renewed.
 
         Returns:
             The held lock, or ``None`` if other clients hold the name or wait for it.
@@ -196,7 +229,7 @@ class Client:
         """
         lock = self.lock(
             name, ttl=ttl, wait=0, shared=shared, metadata=metadata, lock_delay=lock_delay, session=session,
-            reentrant=reentrant, renew=renew, tree=tree, max_hold=max_hold, release=release,
+            reentrant=reentrant, renew=renew, tree=tree, max_hold=max_hold, release=release, max_duration=max_duration,
         )  # fmt: skip
         try:
             lock.acquire()
@@ -205,9 +238,24 @@ class Client:
         lock.handed_out = True
         return lock
 
+    @overload
+    def semaphore(
+        self, name: str, capacity: int, permits: int = ..., *, ttl: Seconds = ..., wait: Seconds | None = ...,
+        metadata: bytes | str = ..., lock_delay: Seconds = ..., session: Session | None = ..., renew: bool = ...,
+        max_hold: Seconds | None = ..., release: Release = ..., max_duration: Seconds | None = ...,
+    ) -> Lock: ...  # fmt: skip
+
+    @overload
+    def semaphore(
+        self, name: Callable[..., str], capacity: int, permits: int = ..., *, ttl: Seconds = ...,
+        wait: Seconds | None = ..., metadata: bytes | str = ..., lock_delay: Seconds = ...,
+        session: Session | None = ..., renew: bool = ..., max_hold: Seconds | None = ..., release: Release = ...,
+        max_duration: Seconds | None = ...,
+    ) -> LockDecorator[Lock]: ...  # fmt: skip
+
     def semaphore(
         self,
-        name: str,
+        name: str | Callable[..., str],
         capacity: int,
         permits: int = 1,
         *,
@@ -219,11 +267,13 @@ class Client:
         renew: bool = True,
         max_hold: Seconds | None = None,
         release: Release = "eager",
-    ) -> Lock:
+        max_duration: Seconds | None = None,
+    ) -> Lock | LockDecorator[Lock]:
         """Create a lock object for some permits of a semaphore. No request is sent until it is acquired.
 
         Args:
             name: The lock name, 1 to 512 bytes of UTF-8 without control characters.
+                For a decorator, this can be a function that computes the name from the arguments of each call.
             capacity: The total number of permits, at most 1,000,000. All users of the semaphore must pass the same
                 value.
             permits: The number of permits to acquire, from 1 to ``capacity``.
@@ -235,10 +285,11 @@ class Client:
             session: The session whose lease covers the lock. With a session, ``ttl`` and ``renew`` are ignored.
             renew: Whether the client renews the lease automatically. If false, call :meth:`Lock.renew` yourself.
             max_hold: The longest time for which an agent renews the lock without receiving a message from this process,
-                in seconds. The agent's own limit also applies. Without an agent, the lock of an unresponsive process
-                expires after ``ttl``.
+                in seconds. The agent's own limit also applies. Without an agent it has no effect, and the client keeps
+                renewing while the program hangs: use ``max_duration`` for that.
             release: With ``"lazy"``, a release returns at once and is sent with the next request, within 5 ms. Other
                 clients find the lock held until then. With ``"eager"``, a release waits for the response.
+            max_duration: The number of seconds after which the holder loses the lock, even if the lease is renewed.
 
         Returns:
             A lock on the permits, which is not held yet.
@@ -246,15 +297,25 @@ class Client:
         Raises:
             InvalidArgument: If an argument is invalid. An invalid name raises the subclass ``InvalidName``.
         """
-        max_hold_ms = 0 if max_hold is None else max_hold_ms_of(max_hold)
+        if callable(name):
+            create = partial(
+                self.semaphore, capacity=capacity, permits=permits, ttl=ttl, wait=wait, metadata=metadata,
+                lock_delay=lock_delay, session=session, renew=renew, max_hold=max_hold, release=release,
+                max_duration=max_duration,
+            )  # fmt: skip
+            return LockDecorator(name, create)
+        max_hold_ms = 0 if max_hold is None and max_duration is None else _max_hold_ms(max_hold, max_duration)
         if session is not None:
             return session.semaphore(
-                name, capacity, permits, wait=wait, metadata=metadata, lock_delay=lock_delay, release=release
-            )
+                name, capacity, permits, wait=wait, metadata=metadata, lock_delay=lock_delay, release=release,
+                max_duration=max_duration,
+            )  # fmt: skip
         holder = self._holder
         lock = new_semaphore(
             Lock, holder.link, name, capacity, permits, ttl, wait, metadata, lock_delay, None, renew, release
         )
+        if max_duration is not None:
+            lock._limited_to(max_duration)
         return lock._bind(holder, None, max_hold_ms)
 
     def session(self, *, ttl: Seconds = 30.0, metadata: bytes | str = b"") -> Session:
@@ -285,6 +346,7 @@ class Client:
         reason: str = "",
         now: bool = False,
         renew: bool = True,
+        max_duration: Seconds | None = None,
     ) -> Lock:
         """Take a lock from its current holder and acquire it ahead of all waiters.
 
@@ -302,6 +364,7 @@ class Client:
             now: Whether to pass the lock on at once, without waiting for the holder to stop. Two clients can then rely
                 on the lock at the same time, and only the fencing token protects the resource.
             renew: Whether the client renews the lease automatically. If false, call :meth:`Lock.renew` yourself.
+            max_duration: The number of seconds after which the holder loses the lock, even if the lease is renewed.
 
         Returns:
             The held lock.
@@ -315,7 +378,7 @@ class Client:
         """
         holder, core = (self._holder, None) if session is None else (self._process, session._core)
         lock = new_steal(Lock, holder.link, name, ttl, wait, metadata, core() if core else None, reason, now, renew)
-        lock._bind(holder, core).acquire()
+        lock._limited_to(max_duration)._bind(holder, core, _max_hold_ms(None, max_duration)).acquire()
         lock.end_steal()
         if now and (agent := self._holder.agent_core) is not None:
             self._process.run(notify_of_steal(self._client._link, name, lock._hold.token, reason, agent))
@@ -384,9 +447,23 @@ class Client:
 
     # Recipes.
 
+    @overload
+    def once(
+        self, name: str, *, every: Seconds, timezone: str | tzinfo | None = ..., offset: Seconds = ...,
+        tolerance: Seconds = ..., retry: bool = ..., ttl: Seconds = ..., wait: Seconds | None = ...,
+        metadata: bytes | str = ..., max_duration: Seconds | None = ...,
+    ) -> Once: ...  # fmt: skip
+
+    @overload
+    def once(
+        self, name: Callable[..., str], *, every: Seconds, timezone: str | tzinfo | None = ..., offset: Seconds = ...,
+        tolerance: Seconds = ..., retry: bool = ..., ttl: Seconds = ..., wait: Seconds | None = ...,
+        metadata: bytes | str = ..., max_duration: Seconds | None = ...,
+    ) -> OnceDecorator[Once]: ...  # fmt: skip
+
     def once(
         self,
-        name: str,
+        name: str | Callable[..., str],
         *,
         every: Seconds,
         timezone: str | tzinfo | None = None,
@@ -396,7 +473,8 @@ class Client:
         ttl: Seconds = 30.0,
         wait: Seconds | None = 0,
         metadata: bytes | str = b"",
-    ) -> Once:
+        max_duration: Seconds | None = None,
+    ) -> Once | OnceDecorator[Once]:
         """Create a guard that starts a job at most once in each time window, however many hosts try.
 
         Use the result in ``with`` or as a decorator. If the caller is not the one to run the job, the block raises
@@ -407,6 +485,7 @@ class Client:
 
         Args:
             name: The name of the job, which is also the name of its lock.
+                For a decorator, this can be a function that computes the name from the arguments of each call.
             every: The length of a window in seconds, from 0.1 seconds to 366 days.
             timezone: The time zone whose clock the windows follow, such as ``"Europe/Berlin"``. The default is UTC.
             offset: The number of seconds by which the windows are shifted from midnight or the full hour. It must be
@@ -418,6 +497,7 @@ class Client:
             wait: The longest time to wait for a run that is still in progress, in seconds. With ``None`` the client
                 waits up to 24 hours.
             metadata: Up to 1 KiB of data, which other clients see when they inspect the lock.
+            max_duration: The number of seconds after which a run loses its lock, even if the lease is renewed.
 
         Returns:
             The guard, which is not acquired yet.
@@ -425,8 +505,14 @@ class Client:
         Raises:
             InvalidArgument: If an argument is invalid. An invalid name raises the subclass ``InvalidName``.
         """
+        if callable(name):
+            create = partial(
+                self.once, every=every, timezone=timezone, offset=offset, tolerance=tolerance, retry=retry, ttl=ttl,
+                wait=wait, metadata=metadata, max_duration=max_duration,
+            )  # fmt: skip
+            return OnceDecorator(name, create)
         once = new_once(Once, self._client._link, name, every, retry, ttl, wait, metadata, timezone, offset, tolerance)
-        return once._bind(self._process)
+        return once._limited_to(max_duration)._bind(self._process)
 
     def claim_any(
         self,
@@ -437,6 +523,7 @@ class Client:
         wait: Seconds | None = None,
         metadata: bytes | str = b"",
         lock_delay: Seconds = 0.0,
+        max_duration: Seconds | None = None,
     ) -> Claim:
         """Create a lock on any one of several names. No request is sent until it is acquired.
 
@@ -448,6 +535,7 @@ class Client:
                 it waits without a limit.
             metadata: Up to 1 KiB of data, which other clients see when they inspect the lock.
             lock_delay: The number of seconds, at most 60, for which the name stays closed if the lease expires.
+            max_duration: The number of seconds after which the holder loses the lock, even if the lease is renewed.
 
         Returns:
             The claim, which is not held yet. Use it like a lock. Once it is held, :attr:`Claim.name` is the chosen
@@ -458,7 +546,7 @@ class Client:
         """
         client = self._client
         claim = new_claim(Claim, client._link, names, prefix, ttl, wait, metadata, lock_delay, client._claimed)
-        return claim._bind(self._process)
+        return claim._limited_to(max_duration)._bind(self._process)
 
     def try_any(
         self,
@@ -468,6 +556,7 @@ class Client:
         ttl: Seconds = 30.0,
         metadata: bytes | str = b"",
         lock_delay: Seconds = 0.0,
+        max_duration: Seconds | None = None,
     ) -> Claim | None:
         """Acquire any one of several names if that is possible without waiting.
 
@@ -477,6 +566,7 @@ class Client:
             ttl: The duration of the lease in seconds, from 0.1 to 86,400.
             metadata: Up to 1 KiB of data, which other clients see when they inspect the lock.
             lock_delay: The number of seconds, at most 60, for which the name stays closed if the lease expires.
+            max_duration: The number of seconds after which the holder loses the lock, even if the lease is renewed.
 
         Returns:
             The held claim, or ``None`` if no name is free.
@@ -486,7 +576,9 @@ class Client:
             Unavailable: If the service did not respond within the client's ``timeout``.
             QuotaExceeded: If a quota of the tenant is used up.
         """
-        claim = self.claim_any(names, prefix=prefix, ttl=ttl, wait=0, metadata=metadata, lock_delay=lock_delay)
+        claim = self.claim_any(
+            names, prefix=prefix, ttl=ttl, wait=0, metadata=metadata, lock_delay=lock_delay, max_duration=max_duration
+        )
         try:
             claim = claim.acquire()
         except LockTimeout:
@@ -530,28 +622,43 @@ class Client:
         """
         return self._process.run(self._client.withdraw(*names))
 
+    @overload
+    def lock_all(
+        self, names: Iterable[str], *, ttl: Seconds = ..., wait: Seconds | None = ..., shared: bool = ...,
+        metadata: bytes | str = ..., lock_delay: Seconds = ..., max_duration: Seconds | None = ...,
+    ) -> LockSet: ...  # fmt: skip
+
+    @overload
+    def lock_all(
+        self, names: Callable[..., Iterable[str]], *, ttl: Seconds = ..., wait: Seconds | None = ...,
+        shared: bool = ..., metadata: bytes | str = ..., lock_delay: Seconds = ..., max_duration: Seconds | None = ...,
+    ) -> LockDecorator[LockSet]: ...  # fmt: skip
+
     def lock_all(
         self,
-        names: Iterable[str],
+        names: Iterable[str] | Callable[..., Iterable[str]],
         *,
         ttl: Seconds = 30.0,
         wait: Seconds | None = None,
         shared: bool = False,
         metadata: bytes | str = b"",
         lock_delay: Seconds = 0.0,
-    ) -> LockSet:
+        max_duration: Seconds | None = None,
+    ) -> LockSet | LockDecorator[LockSet]:
         """Create a lock on several names, which acquires either all of them or none.
 
         Callers of this method never deadlock with each other. No request is sent until the set is acquired.
 
         Args:
             names: The lock names, 1 to 1,024 of them. Their order does not matter, and duplicates are ignored.
+                For a decorator, this can be a function that computes the names from the arguments of each call.
             ttl: The duration of the lease in seconds, from 0.1 to 86,400.
             wait: The longest time to wait for all the locks, in seconds. With 0 the client tries once, and with
                 ``None`` it waits up to 24 hours for each lock.
             shared: Whether to hold the lock together with other shared holders, instead of exclusively.
             metadata: Up to 1 KiB of data, which other clients see when they inspect the lock.
             lock_delay: The number of seconds, at most 60, for which the name stays closed if the lease expires.
+            max_duration: The number of seconds after which the holder loses the lock, even if the lease is renewed.
 
         Returns:
             The set, which is not held yet. Use it like a lock, and read the fencing tokens from :attr:`LockSet.tokens`.
@@ -559,16 +666,23 @@ class Client:
         Raises:
             InvalidArgument: If an argument is invalid. An invalid name raises the subclass ``InvalidName``.
         """
+        if callable(names) and not isinstance(names, Iterable):
+            create = partial(
+                self.lock_all, ttl=ttl, wait=wait, shared=shared, metadata=metadata, lock_delay=lock_delay,
+                max_duration=max_duration,
+            )  # fmt: skip
+            return LockDecorator(names, create, example=["name"])
         client = self._client
         locks = new_lock_set(LockSet, client._link, names, ttl, wait, shared, metadata, lock_delay, client._contended)
-        return locks._bind(self._process)
+        return locks._limited_to(max_duration)._bind(self._process)
 
-    def election(self, name: str, *, ttl: Seconds = 10.0) -> Election:
+    def election(self, name: str, *, ttl: Seconds = 10.0, max_duration: Seconds | None = None) -> Election:
         """Return a leader election, in which the caller can campaign or observe the leader. No request is sent.
 
         Args:
             name: The name of the election, which is also the name of its lock.
             ttl: The duration of the leader's lease in seconds. A leader that has crashed is replaced within this time.
+            max_duration: The number of seconds after which a leader loses its term, even if the lease is renewed.
 
         Returns:
             The election.
@@ -576,7 +690,7 @@ class Client:
         Raises:
             InvalidArgument: If an argument is invalid. An invalid name raises the subclass ``InvalidName``.
         """
-        return Election(self._process, lambda: self._client.election(name, ttl=ttl))
+        return Election(self._process, lambda: self._client.election(name, ttl=ttl, max_duration=max_duration))
 
     def gate(self, resource: str, token: int, *, keep: Seconds | None = GATE_KEPT) -> None:
         """Check that no higher fencing token has been used for a resource, and record this one.
@@ -702,3 +816,14 @@ class Client:
             Unavailable: If the service did not respond within the client's ``timeout``.
         """
         return self._process.iterate(self._client.sessions(page=page))
+
+
+def _max_hold_ms(max_hold: Seconds | None, max_duration: Seconds | None) -> int:
+    """Return how long an agent may renew the lock of a silent process, or 0 for the agent's own limit.
+
+    A stopped process cannot release its lock after ``max_duration``, so the agent must stop renewing it by itself.
+    """
+    max_hold_ms = 0 if max_hold is None else max_hold_ms_of(max_hold)
+    if max_duration is None:
+        return max_hold_ms
+    return min(max_hold_ms or MAX_HOLD_MS_MAX, max_duration_ms_of(max_duration))

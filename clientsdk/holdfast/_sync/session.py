@@ -7,9 +7,10 @@ import threading
 from collections.abc import Callable
 from functools import partial
 from types import TracebackType
-from typing import Self
+from typing import Self, overload
 
 import holdfast
+from holdfast._client.decorators import LockDecorator
 from holdfast._client.factories import new_lock, new_semaphore
 from holdfast._client.session import SessionLostCallback
 from holdfast._sync.process import ProcessClient
@@ -88,9 +89,23 @@ class Session:
     def _core(self) -> SessionCore:
         return self.wrapped.core
 
+    @overload
+    def lock(
+        self, name: str, *, wait: Seconds | None = ..., shared: bool = ..., metadata: bytes | str = ...,
+        lock_delay: Seconds = ..., reentrant: bool = ..., tree: bool = ..., release: Release = ...,
+        max_duration: Seconds | None = ...,
+    ) -> Lock: ...  # fmt: skip
+
+    @overload
+    def lock(
+        self, name: Callable[..., str], *, wait: Seconds | None = ..., shared: bool = ..., metadata: bytes | str = ...,
+        lock_delay: Seconds = ..., reentrant: bool = ..., tree: bool = ..., release: Release = ...,
+        max_duration: Seconds | None = ...,
+    ) -> LockDecorator[Lock]: ...  # fmt: skip
+
     def lock(
         self,
-        name: str,
+        name: str | Callable[..., str],
         *,
         wait: Seconds | None = None,
         shared: bool = False,
@@ -99,11 +114,13 @@ class Session:
         reentrant: bool = False,
         tree: bool = False,
         release: Release = "eager",
-    ) -> Lock:
+        max_duration: Seconds | None = None,
+    ) -> Lock | LockDecorator[Lock]:
         """Create a lock object that uses the session's lease. No request is sent until the lock is acquired.
 
         Args:
             name: The lock name, 1 to 512 bytes of UTF-8 without control characters.
+                For a decorator, this can be a function that computes the name from the arguments of each call.
             wait: The longest time to wait for the lock, in seconds. With 0 the client tries once, and with ``None`` it
                 waits up to 24 hours.
             shared: Whether to hold the lock together with other shared holders, instead of exclusively.
@@ -114,6 +131,7 @@ class Session:
                 ``{tag}``.
             release: With ``"lazy"``, a release returns at once and is sent with the next request, within 5 ms. Other
                 clients find the lock held until then. With ``"eager"``, a release waits for the response.
+            max_duration: The number of seconds after which the holder loses the lock, even if the lease is renewed.
 
         Returns:
             The lock, which is not held yet.
@@ -121,15 +139,36 @@ class Session:
         Raises:
             InvalidArgument: If an argument is invalid. An invalid name raises the subclass ``InvalidName``.
         """
+        if callable(name):
+            create = partial(
+                self.lock, wait=wait, shared=shared, metadata=metadata, lock_delay=lock_delay, reentrant=reentrant,
+                tree=tree, release=release, max_duration=max_duration,
+            )  # fmt: skip
+            return LockDecorator(name, create)
         core = self._core()
         lock = new_lock(
             Lock, self._link, name, 0, wait, shared, metadata, lock_delay, core, reentrant, True, tree, release
         )
+        if max_duration is not None:
+            lock._limited_to(max_duration)
         return lock._bind(self._process, self._core)
+
+    @overload
+    def semaphore(
+        self, name: str, capacity: int, permits: int = ..., *, wait: Seconds | None = ..., metadata: bytes | str = ...,
+        lock_delay: Seconds = ..., release: Release = ..., max_duration: Seconds | None = ...,
+    ) -> Lock: ...  # fmt: skip
+
+    @overload
+    def semaphore(
+        self, name: Callable[..., str], capacity: int, permits: int = ..., *, wait: Seconds | None = ...,
+        metadata: bytes | str = ..., lock_delay: Seconds = ..., release: Release = ...,
+        max_duration: Seconds | None = ...,
+    ) -> LockDecorator[Lock]: ...  # fmt: skip
 
     def semaphore(
         self,
-        name: str,
+        name: str | Callable[..., str],
         capacity: int,
         permits: int = 1,
         *,
@@ -137,11 +176,13 @@ class Session:
         metadata: bytes | str = b"",
         lock_delay: Seconds = 0.0,
         release: Release = "eager",
-    ) -> Lock:
+        max_duration: Seconds | None = None,
+    ) -> Lock | LockDecorator[Lock]:
         """Create a lock object for some permits of a semaphore, which uses the session's lease.
 
         Args:
             name: The lock name, 1 to 512 bytes of UTF-8 without control characters.
+                For a decorator, this can be a function that computes the name from the arguments of each call.
             capacity: The total number of permits, at most 1,000,000. All users of the semaphore must pass the same
                 value.
             permits: The number of permits to acquire, from 1 to ``capacity``.
@@ -151,6 +192,7 @@ class Session:
             lock_delay: The number of seconds, at most 60, for which the name stays closed if the lease expires.
             release: With ``"lazy"``, a release returns at once and is sent with the next request, within 5 ms. Other
                 clients find the lock held until then. With ``"eager"``, a release waits for the response.
+            max_duration: The number of seconds after which the holder loses the lock, even if the lease is renewed.
 
         Returns:
             A lock on the permits, which is not held yet.
@@ -158,10 +200,18 @@ class Session:
         Raises:
             InvalidArgument: If an argument is invalid. An invalid name raises the subclass ``InvalidName``.
         """
+        if callable(name):
+            create = partial(
+                self.semaphore, capacity=capacity, permits=permits, wait=wait, metadata=metadata, lock_delay=lock_delay,
+                release=release, max_duration=max_duration,
+            )  # fmt: skip
+            return LockDecorator(name, create)
         core = self._core()
         lock = new_semaphore(
             Lock, self._link, name, capacity, permits, 0, wait, metadata, lock_delay, core, True, release
         )
+        if max_duration is not None:
+            lock._limited_to(max_duration)
         return lock._bind(self._process, self._core)
 
     def end(self) -> None:

@@ -16,6 +16,8 @@ import typer
 
 import holdfast
 from holdfast._client.recipes.once import Once
+from holdfast._util.arguments import MAX_DURATION_S_MAX, MAX_DURATION_S_MIN
+from holdfast._util.clock import boottime_ms
 from holdfast.cluster import Guardian
 from holdfast.errors import HoldfastError, InvalidArgument, LockLost, LockTimeout, NotDue
 
@@ -23,7 +25,7 @@ from . import credentials
 from .durations import seconds
 from .exits import Exit, Signalled, Stop
 from .foreground import FORWARDED, KILL_AFTER_S, Foreground, handle
-from .lease_watch import LeaseWatch, renew_early
+from .lease_watch import LeaseWatch, margin_s, renew_early
 from .output import note, printable
 
 T = TypeVar("T")
@@ -67,6 +69,10 @@ def lock(
         typer.Option(help="With --once-per: count a run that starts up to this much early as part of the next window."),
     ] = None,
     kill_after: KillAfter = KILL_AFTER,
+    max_duration: Annotated[
+        str | None,
+        typer.Option(help="Stop CMD after it has run this long, as if the lock were lost.", show_default="no limit"),
+    ] = None,
 ) -> int:
     """Run CMD while holding the lock NAME.
 
@@ -94,6 +100,7 @@ def lock(
     every_s = None if once_per is None else seconds(once_per, "--once-per")
     offset_s = 0.0 if offset is None else seconds(offset, "--offset")
     tolerance_s = 0.0 if tolerance is None else seconds(tolerance, "--tolerance")
+    max_duration_s = None if max_duration is None else _lock_duration_s(max_duration, ttl_s)
 
     def acquire(client: holdfast.Client, metadata: str) -> Awaitable[holdfast.Lock]:
         if every_s is not None:
@@ -107,10 +114,23 @@ def lock(
                 ttl=ttl_s,
                 wait=wait_s,
                 metadata=metadata,
+                max_duration=max_duration_s,
             ).acquire()
-        return client.lock(name, ttl=ttl_s, wait=wait_s, shared=shared, tree=tree, metadata=metadata).acquire()
+        return client.lock(
+            name, ttl=ttl_s, wait=wait_s, shared=shared, tree=tree, metadata=metadata, max_duration=max_duration_s
+        ).acquire()
 
     return asyncio.run(hold(name, acquire, command, ttl_s, seconds(kill_after, "--kill-after")))
+
+
+def _lock_duration_s(max_duration: str, ttl_s: float) -> float:
+    """Convert ``--max-duration`` to the lock's limit, which includes the margin in which the command is stopped."""
+    duration_s = seconds(max_duration, "--max-duration")
+    if not MAX_DURATION_S_MIN <= duration_s <= MAX_DURATION_S_MAX:
+        raise InvalidArgument(
+            f"--max-duration must be between {MAX_DURATION_S_MIN} and {MAX_DURATION_S_MAX} seconds, got {max_duration}"
+        )
+    return min(duration_s + margin_s(ttl_s), MAX_DURATION_S_MAX)
 
 
 async def hold(
@@ -163,6 +183,7 @@ async def _run(held: holdfast.Lock, command: list[str], ttl_s: float, kill_after
     }
     if isinstance(held, Once):
         environment["HOLDFAST_LOCK_WINDOW"] = f"{held.window:.3f}".removesuffix(".000")
+    duration = held._hold.duration
     guardian = Guardian()
     lost = asyncio.ensure_future(held.lost)
     renewing = asyncio.create_task(renew_early(ttl_s, held.remaining, held.renew))
@@ -174,6 +195,8 @@ async def _run(held: holdfast.Lock, command: list[str], ttl_s: float, kill_after
         code, stopped = await watch.run(foreground)
         if stopped:
             why = lost.result().name.lower() if lost.done() else "it could not be renewed in time"
+            if duration is not None and boottime_ms() + margin_s(ttl_s) * 1000 >= duration.until_ms:
+                why = "the command has reached its --max-duration"
             raise Stop(Exit.LOST, f"the lock {held.name!r} was lost while the command ran: {why}")
         return code
     finally:

@@ -14,7 +14,7 @@ from holdfast._steps.base import WaitLimit
 from holdfast._steps.election import DEPOSED, Campaigning, Leader, Succession, candidates, leader_in, proclaim
 from holdfast._steps.parallel import accepted
 from holdfast._transport.base import Connector
-from holdfast._util.arguments import Seconds, metadata_of, wait_ms_of
+from holdfast._util.arguments import Seconds, max_duration_ms_of, metadata_of, wait_ms_of
 from holdfast.errors import LockLost, NotHeld
 from holdfast.protocol.frames import Kind, LockView, Options, Reason
 
@@ -194,7 +194,12 @@ class Election:
         name: The name of the election, which is also the name of its lock.
     """
 
-    def __init__(self, link: Connector, name: str, ttl_ms: int, terms: Terms) -> None:
+    def __init__(
+        self, link: Connector, name: str, ttl_ms: int, terms: Terms, max_duration: Seconds | None = None
+    ) -> None:
+        if max_duration is not None:
+            max_duration_ms_of(max_duration)  # Reject an invalid value before the first campaign.
+        self._max_duration = max_duration
         self._first_link = link
         self._client = link.owner()
         self._terms = terms
@@ -239,7 +244,7 @@ class Election:
         options, wait_ms = Options(metadata=metadata_of(value)), wait_ms_of(wait)
         if handle_sigterm:
             exit_on_sigterm()
-        return kind(self._link, self.name, self._ttl_ms, wait_ms, options, self._terms)
+        return kind(self._link, self.name, self._ttl_ms, wait_ms, options, self._terms)._limited_to(self._max_duration)
 
     async def leader(self) -> Leader | None:
         """Ask the service for the current leader.
