@@ -15,7 +15,7 @@ from typing import Any, Final, Literal
 from ._client.reprs import client_repr
 from ._transport.admin import AdminTransport
 from ._transport.url import key_of, parse_url, warn_of_unknown_variables
-from ._util.arguments import Seconds, admin_timeout_s_of, join_ttl_ms_of, pause_ms_of
+from ._util.arguments import Seconds, admin_timeout_s_of, join_ttl_ms_of, key_lifetime_ms_of, overlap_ms_of, pause_ms_of
 from .protocol import administration
 from .protocol.administration import (
     AddressUse,
@@ -243,7 +243,13 @@ class Admin(AdminTransport):
     # Keys.
 
     async def create_key(
-        self, tenant: str = "", *, name: str = "", role: KeyRole | str = KeyRole.LOCKS, prefix: str = ""
+        self,
+        tenant: str = "",
+        *,
+        name: str = "",
+        role: KeyRole | str = KeyRole.LOCKS,
+        prefix: str = "",
+        expires: Seconds | None = None,
     ) -> KeyMade:
         """Create an API key.
 
@@ -252,31 +258,41 @@ class Admin(AdminTransport):
             name: A label that helps people to recognise the key.
             role: The role of the key: ``read``, ``locks`` or ``admin``.
             prefix: The prefix of the lock names that the key may use. By default it may use all names.
+            expires: The key's lifetime, from 1 second to 3,660 days. By default the key never expires.
 
         Returns:
             The key's description and its secret value. The secret cannot be retrieved again.
 
         Raises:
             NotFound: If the tenant does not exist.
-            InvalidArgument: If ``role`` is not a known role.
+            InvalidArgument: If ``role`` is not a known role, or ``expires`` is out of range.
+            Forbidden: If the new key would outlive the caller's key of the same tenant.
+            Conflict: If there are too many keys, or ``expires`` is given below level 6.
         """
         if role not in tuple(KeyRole):
             raise InvalidArgument(f"role must be one of {', '.join(KeyRole)}, got {quoted(role)}")
-        return await self._request(administration.CreateKey(tenant, name, KeyRole(role), prefix), KeyMade)
+        request = administration.CreateKey(tenant, name, KeyRole(role), prefix, key_lifetime_ms_of(expires))
+        return await self._request_newer(request, KeyMade)
 
-    async def rotate_key(self, key: str) -> KeyMade:
-        """Replace an API key with a new one that has the same name, role and prefix. The old key is revoked at once.
+    async def rotate_key(self, key: str, *, overlap: Seconds = 0, expires: Seconds | None = None) -> KeyMade:
+        """Replace an API key with a new one that has the same name, role and prefix.
 
         Args:
             key: The id of the key to replace, or the whole key.
+            overlap: How long the old key stays valid, unless it expires sooner. By default it is revoked at once.
+            expires: The new key's lifetime. The default is the lifetime with which the old key was created.
 
         Returns:
             The new key's description and its secret value. The secret cannot be retrieved again.
 
         Raises:
             NotFound: If the key does not exist.
+            Forbidden: If the new key would outlive the caller's key of the same tenant.
+            Conflict: If there is no room for both keys, if all of the operator's admin keys would expire, or if
+                ``overlap`` or ``expires`` is given below level 6.
         """
-        return await self._request(administration.RotateKey(key), KeyMade)
+        request = administration.RotateKey(key, overlap_ms_of(overlap), key_lifetime_ms_of(expires))
+        return await self._request_newer(request, KeyMade)
 
     async def revoke_key(self, key: str) -> None:
         """Revoke an API key. Within a second, all routers reject it and close the connections that use it.

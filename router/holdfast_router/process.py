@@ -381,6 +381,7 @@ class Router:
         await self._node_connections.close()
         self._groups.close()
         self._watchdog.close()
+        self.directory.close()
         self._start_addresses.close()
         if self._alone_timer is not None:
             self._alone_timer.cancel()

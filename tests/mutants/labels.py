@@ -34,7 +34,7 @@ MUTANTS = (
     ),
     Mutant("labels: an answer has a repr", Promise.ALIKE, patch(tenancy, "quoted", repr), (_MACHINE,)),
     Mutant(
-        "labels: a router sends a disputed one", Promise.ALIKE, patch(MetadataClient, "_check_labels", lambda *_: None),
+        "labels: a router sends a disputed one", Promise.ALIKE, patch(MetadataClient, "_check_level", lambda *_: None),
         (_ROUTER,),
     ),
     Mutant(

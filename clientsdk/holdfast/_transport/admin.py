@@ -139,7 +139,7 @@ class AdminTransport:
         try:
             return await self._request(request, kind)
         except BadMessage as error:
-            if "$.request.type" not in str(error):
+            if "$.request.type" not in str(error) and "unknown field" not in str(error):
                 raise
             text = "this router runs an older release: update every router, then run 'holdfast upgrade'"
             raise Conflict(text) from error

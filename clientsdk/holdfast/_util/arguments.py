@@ -12,6 +12,8 @@ from holdfast.errors import InvalidArgument
 from holdfast.protocol.agent import MAX_HOLD_MS_MAX
 from holdfast.protocol.frames import Mode, Options
 from holdfast.protocol.limits import (
+    API_KEY_LIFETIME_MS_MAX,
+    API_KEY_LIFETIME_MS_MIN,
     DEADLINE_MS_MAX,
     JOIN_TTL_MS_MAX,
     JOIN_TTL_MS_MIN,
@@ -99,6 +101,18 @@ def join_ttl_ms_of(ttl: Seconds | None) -> int | None:
     if ttl is None:
         return None
     return round(_seconds_of(ttl, "ttl", JOIN_TTL_MS_MIN / 1000, JOIN_TTL_MS_MAX / 1000, "None or ") * 1000)
+
+
+def key_lifetime_ms_of(expires: Seconds | None) -> int | None:
+    """Convert the lifetime of an API key to milliseconds."""
+    if expires is None:
+        return None
+    return round(_seconds_of(expires, "expires", API_KEY_LIFETIME_MS_MIN / 1000, API_KEY_LIFETIME_MS_MAX / 1000) * 1000)
+
+
+def overlap_ms_of(overlap: Seconds) -> int:
+    """Convert the overlap of a key rotation to milliseconds."""
+    return round(_seconds_of(overlap, "overlap", 0, API_KEY_LIFETIME_MS_MAX / 1000) * 1000)
 
 
 def pause_ms_of(pause: Seconds) -> int:

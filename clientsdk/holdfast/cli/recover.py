@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Annotated, Final
 
 import typer
 
+from holdfast.protocol._key_expiry import NO_EXPIRY
 from holdfast.protocol.addresses import is_loopback, split_address, typed_addresses
 from holdfast.protocol.changes import CHANGE_ID_BYTES, Action, Change, CreateKey, Note, RotateKey
 from holdfast.protocol.errors import Code, Unavailable
@@ -121,8 +122,9 @@ async def _recover(leader: MetaLeader, key: ApiKey) -> None:
     except Unavailable as error:
         raise Unavailable(f"{error}: start the nodes, or pass --join and the TLS options that routers use") from None
     operator = next(tenant for tenant in record.tenants if tenant.number == OPERATOR)
-    # The operator's last admin key cannot be revoked, so there is always one.
-    lost = next(each for each in operator.keys if each.role == KeyRole.ADMIN)
+    # The operator's last admin key without an expiry cannot be revoked, so there is always one.
+    lasting = (each for each in operator.keys if record.key_expiries.get(each.id, NO_EXPIRY).expires_ms is None)
+    lost = next(each for each in lasting if each.role == KeyRole.ADMIN)
     try:
         async with asyncio.timeout(WAIT_S):
             await _store(leader, operator.id, lost, key)

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from typing import Annotated
+import time
+from typing import Annotated, Final
 
 import typer
 from msgspec.structs import asdict
@@ -15,9 +16,12 @@ from holdfast.protocol.tenants import DEFAULT_PLAN, PLANS, KeyRole, Quotas
 from holdfast.protocol.typed import cleaned, typed_integer
 
 from .admin import Named, Tenant, ask, collect
+from .durations import seconds
 from .exits import Exit
 from .output import Json, day, note, print_json, print_rows
 from .recover import recover
+
+_EXPIRY_WARNING_MS: Final = 14 * 24 * 3600 * 1000
 
 tenant = typer.Typer(no_args_is_help=True, help="Manage tenants and their quotas.")
 key = typer.Typer(no_args_is_help=True, help="Create, list, rotate or revoke API keys, or recover the operator key.")
@@ -137,18 +141,22 @@ def create_key(
         KeyRole.LOCKS
     ),
     prefix: Annotated[str, typer.Option(help="Restrict the key to lock names that start with this prefix.")] = "",
+    expires: Annotated[
+        str | None, typer.Option(metavar="DURATION", help="Lifetime of the key, such as 90d. Unlimited by default.")
+    ] = None,
     as_json: Json = False,
 ) -> int:
     """Create an API key. The key is shown only once; the cluster stores only a salted hash."""
+    lifetime_s = None if expires is None else seconds(expires, "--expires")
     if not owner and not as_json:
         # The default depends on the key in the environment, which may be the operator's, so the message names it. This
         # is a separate call: if both were repeated together, the first would use up the rate that the second waits for.
         owner = ask(lambda admin: admin.tenant()).id
-    made = ask(lambda admin: admin.create_key(owner, name=name, role=role, prefix=prefix))
+    made = ask(lambda admin: admin.create_key(owner, name=name, role=role, prefix=prefix, expires=lifetime_s))
     if as_json:
         print_json(made)
     else:
-        _print_new_key(made.api_key, f"key {made.key.id} for tenant {owner}")
+        _print_new_key(made.api_key, f"key {made.key.id} for tenant {owner}{_expiry_clause(made.key)}")
     return Exit.OK
 
 
@@ -187,13 +195,28 @@ async def _with_usage(admin: Admin, owner: str) -> tuple[TenantInfo, dict[str, K
 
 
 @key.command()
-def rotate(key_id: KeyId, as_json: Json = False) -> int:
-    """Replace a key with a new one and revoke the old key immediately. For an overlap, use create and then revoke."""
-    made = ask(lambda admin: admin.rotate_key(key_id))
+def rotate(
+    key_id: KeyId,
+    as_json: Json = False,
+    overlap: Annotated[
+        str,
+        typer.Option(
+            metavar="DURATION", help="Keep the old key valid this long, such as 1h, unless it expires sooner."
+        ),
+    ] = "0s",
+    expires: Annotated[
+        str | None,
+        typer.Option(metavar="DURATION", help="Lifetime of the new key. Defaults to the old key's original lifetime."),
+    ] = None,
+) -> int:
+    """Replace a key with a new one of the same name, role and prefix. Without --overlap, the old key ends at once."""
+    overlap_s = seconds(overlap, "--overlap")
+    lifetime_s = None if expires is None else seconds(expires, "--expires")
+    made = ask(lambda admin: admin.rotate_key(key_id, overlap=overlap_s, expires=lifetime_s))
     if as_json:
         print_json(made)
     else:
-        _print_new_key(made.api_key, f"key {made.key.id}")
+        _print_new_key(made.api_key, f"key {made.key.id}{_expiry_clause(made.key)}")
     return Exit.OK
 
 
@@ -223,6 +246,10 @@ def _quotas(given: list[str] | None) -> dict[str, int]:
     return found
 
 
+def _expiry_clause(info: KeyInfo) -> str:
+    return "" if info.expires_ms is None else f", which expires at {day(info.expires_ms)}"
+
+
 def _print_new_key(text: str, what: str) -> None:
     """Print only the key on standard output, so that a script can capture it."""
     note(f"created {what}; save the API key now, because it cannot be shown again")
@@ -241,6 +268,7 @@ def _print(shown: TenantInfo, used: dict[str, KeyUsage], *, as_json: bool) -> No
 
 def _print_keys(keys: list[KeyInfo], used: dict[str, KeyUsage]) -> None:
     more = ("last used", "reads", "writes", "admin", "refused", "from") if used else ()
+    expires = ("expires",) if any(each.expires_ms for each in keys) else ()
     rows = [
         (
             each.id,
@@ -248,11 +276,25 @@ def _print_keys(keys: list[KeyInfo], used: dict[str, KeyUsage]) -> None:
             each.role,
             each.prefix,
             day(each.created_ms) if each.created_ms else "",
+            *([day(each.expires_ms) if each.expires_ms else "-"] if expires else []),
             *_use(used.get(each.id)),
         )
         for each in keys
     ]
-    print_rows(("key", "name", "role", "prefix", "created", *more), rows)
+    print_rows(("key", "name", "role", "prefix", "created", *expires, *more), rows)
+    for each in keys:
+        _warn_of_expiry(each)
+
+
+def _warn_of_expiry(info: KeyInfo) -> None:
+    now_ms = time.time() * 1000
+    if info.expires_ms is None or info.expires_ms > now_ms + _EXPIRY_WARNING_MS:
+        return
+    event = f"{'expired' if info.expires_ms <= now_ms else 'expires'} at {day(info.expires_ms)}"
+    if info.replaced:
+        note(f"key {info.id} was replaced and {event}")
+    else:
+        note(f"key {info.id} {event}: replace it with 'holdfast key rotate {info.id} --overlap 1h'")
 
 
 def _use(used: KeyUsage | None) -> tuple[object, ...]:

@@ -6,11 +6,13 @@ Requests that are written unchanged to the meta group's log are defined in ``cha
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Annotated, Any, Literal
 
 import msgspec
 from msgspec import Meta, Struct
 
+from ._key_expiry import NO_EXPIRY, KeyExpiry
 from .backup import BackupRequest
 from .changes import DeleteTenant, ResumeTenant, RevokeKey, SuspendTenant
 from .cluster import ClusterInfo, ClusterRequest, JoinTokenMade, ShowCluster
@@ -63,19 +65,29 @@ class SetTenant(Struct, frozen=True, tag="tenant.set", forbid_unknown_fields=Tru
     version: Whole = 0
 
 
-class CreateKey(Struct, frozen=True, tag="key.create", forbid_unknown_fields=True):
+class CreateKey(Struct, frozen=True, tag="key.create", forbid_unknown_fields=True, omit_defaults=True):
     """Create an API key. Returns :class:`KeyMade`, the only response that contains the key's secret."""
 
     tenant: str = ""
     name: str = ""
     role: KeyRole = KeyRole.LOCKS
     prefix: str = ""
+    expires_in_ms: Annotated[
+        Whole | None, Meta(description="The key's lifetime, from 1 second to 3,660 days. By default it never expires.")
+    ] = None
 
 
-class RotateKey(Struct, frozen=True, tag="key.rotate", forbid_unknown_fields=True):
-    """Replace a key with a new one, and revoke the old key immediately. Returns :class:`KeyMade`."""
+class RotateKey(Struct, frozen=True, tag="key.rotate", forbid_unknown_fields=True, omit_defaults=True):
+    """Replace a key with a new one that has the same name, role and prefix. Returns :class:`KeyMade`."""
 
     key: str
+    overlap_ms: Annotated[
+        Whole,
+        Meta(description="How long the old key stays valid, unless it expires sooner. With 0 it is revoked at once."),
+    ] = 0
+    expires_in_ms: Annotated[
+        Whole | None, Meta(description="The new key's lifetime. The default is the old key's original lifetime.")
+    ] = None
 
 
 class ListLocks(Struct, frozen=True, tag="lock.list", forbid_unknown_fields=True, omit_defaults=True):
@@ -291,6 +303,10 @@ class KeyInfo(Struct, frozen=True):
     """The prefix of the lock names that the key may use, or empty for all names."""
     created_ms: int
     """The creation time in Unix milliseconds."""
+    expires_ms: int | None = None
+    """The expiry time in Unix milliseconds, which may have passed, or None if the key never expires."""
+    replaced: bool = False
+    """Whether the key has been rotated with an overlap, which ends at ``expires_ms``."""
 
 
 class TenantInfo(Struct, frozen=True):
@@ -768,13 +784,13 @@ def decode_result(body: bytes, kind: type[Any]) -> Any:
     return msgspec.msgpack.decode(body, type=kind)
 
 
-def info_of(tenant: Tenant) -> TenantInfo:
+def info_of(tenant: Tenant, expiry_of: Callable[[str], KeyExpiry] = lambda _: NO_EXPIRY) -> TenantInfo:
     return TenantInfo(
         tenant.id, tenant.number, tenant.display, str(tenant.state), tenant.plan, tenant.weight,
-        msgspec.structs.asdict(tenant.quotas), [key_info(key) for key in tenant.keys], tenant.created_ms,
-        tenant.changed_ms, tenant.version,
+        msgspec.structs.asdict(tenant.quotas), [key_info(key, expiry_of(key.id)) for key in tenant.keys],
+        tenant.created_ms, tenant.changed_ms, tenant.version,
     )  # fmt: skip
 
 
-def key_info(key: ApiKey) -> KeyInfo:
-    return KeyInfo(key.id, key.name, str(key.role), key.prefix, key.created_ms)
+def key_info(key: ApiKey, expiry: KeyExpiry = NO_EXPIRY) -> KeyInfo:
+    return KeyInfo(key.id, key.name, str(key.role), key.prefix, key.created_ms, expiry.expires_ms, expiry.is_replaced)

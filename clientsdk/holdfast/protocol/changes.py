@@ -73,6 +73,18 @@ class RotateKey(Struct, frozen=True, tag="key.rotate", forbid_unknown_fields=Tru
     digest: bytes
 
 
+class CreateExpiringKey(CreateKey, frozen=True, tag="key.create:expiry"):
+    expires_in_ms: int
+    """The key's lifetime, from the time of the change."""
+
+
+class RotateKeyWithExpiry(RotateKey, frozen=True, tag="key.rotate:expiry"):
+    overlap_ms: int
+    """The longest time for which the old key stays valid."""
+    expires_in_ms: int | None = None
+    """The new key's lifetime, or None for the lifetime with which the old key was created."""
+
+
 class RevokeKey(Struct, frozen=True, tag="key.revoke", forbid_unknown_fields=True):
     """Revoke an API key. Returns :class:`Done`."""
 
@@ -145,6 +157,8 @@ TenancyAction = (
 ClusterAction = SetCluster | RemoveNode | CreateJoinToken | RevokeJoinToken
 """The changes to the layout of the cluster and to its join tokens. They require level 5 and the operator's key."""
 Action = TenancyAction | ClusterAction
+ExpiryAction = CreateExpiringKey | RotateKeyWithExpiry
+"""The variants of two actions that require level 6. The audit log shows their tags up to the colon."""
 
 
 class Change(Struct, array_like=True, frozen=True, forbid_unknown_fields=True):
@@ -154,8 +168,8 @@ class Change(Struct, array_like=True, frozen=True, forbid_unknown_fields=True):
     """The id of the API key that requested the change."""
     address: str
     when_ms: int
-    """The router's Unix time. It is used only for the audit log and for the timestamps of tenants and keys."""
-    action: Action
+    """The router's Unix time. It dates audit records, tenants and keys, and decides which keys have expired."""
+    action: Action | ExpiryAction
     expected: int = 0
     """The tenant version that the caller expects, or 0 to skip the check."""
 
@@ -164,6 +178,12 @@ class _TenancyChange(Change, frozen=True):
     """A change below level 5, where a change to the cluster must be as unreadable as it is for earlier releases."""
 
     action: TenancyAction
+
+
+class _ChangeWithoutExpiry(Change, frozen=True):
+    """A change at level 5."""
+
+    action: Action
 
 
 class Changed(Struct, array_like=True, frozen=True):
@@ -236,6 +256,7 @@ class AuditPage(Struct, array_like=True, frozen=True):
 
 
 decode_change = decoder(Change)
+decode_change_without_expiry = decoder(_ChangeWithoutExpiry)
 decode_tenancy_change = decoder(_TenancyChange)
 decode_audit_filter = decoder(AuditFilter)
 

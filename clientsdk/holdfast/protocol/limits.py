@@ -235,6 +235,9 @@ KEYS_MAX: Final = 30_000
 """The most keys of all tenants together, chosen so that the meta record fits in one message. One key is reserved for
 every possible tenant, so that other tenants' extra keys cannot prevent a tenant's creation."""
 KEYS_PER_TENANT_MAX: Final = 100
+API_KEY_LIFETIME_MS_MIN: Final = 1000
+API_KEY_LIFETIME_MS_MAX: Final = 3660 * 24 * 3600 * 1000
+"""The longest lifetime of an API key that expires, and the longest overlap of a rotation."""
 TENANT_ID_CHARS_MAX: Final = 63
 DISPLAY_BYTES_MAX: Final = 128
 PLAN_BYTES_MAX: Final = 64

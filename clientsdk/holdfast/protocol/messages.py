@@ -9,6 +9,7 @@ from typing import Annotated, Final, Literal
 
 import msgspec
 
+from holdfast.protocol._key_expiry import KeyExpiry
 from holdfast.protocol.errors import Code, HoldfastError, Throttled, error_of
 from holdfast.protocol.frames import LockView, decoder, encode
 from holdfast.protocol.redact import redacted, without_secrets
@@ -271,6 +272,8 @@ class MetaRecord(Struct, array_like=True, frozen=True):
     groups: tuple[GroupRecord, ...]
     table: SlotTable
     tenants: tuple[Tenant, ...]
+    key_expiries: dict[str, KeyExpiry] = msgspec.field(default_factory=dict)
+    """The expiries of the tenants' keys, by key id."""
 
 
 class MetaDelta(Struct, array_like=True, frozen=True):
@@ -287,6 +290,8 @@ class MetaDelta(Struct, array_like=True, frozen=True):
     """Whether the sender has followed a leader of the meta group since it started. Until then it has only its last
     snapshot, in which revoked keys may still be valid. A follower repeats this every second in a delta without
     changes, which routers of earlier releases ignore."""
+    key_expiries: dict[str, KeyExpiry] = msgspec.field(default_factory=dict)
+    """The expiries of all keys of the changed tenants, by key id."""
 
 
 class Beat(Struct, array_like=True, frozen=True):
@@ -295,19 +300,26 @@ class Beat(Struct, array_like=True, frozen=True):
     version: int
     routers: int
     """The number of distinct router processes that are connected to that leader."""
+    wall_ms: int = 0
+    """The leader's Unix time, or 0 from an earlier release."""
+    median_wall_ms: int = 0
+    """The median of the nodes' Unix times."""
 
 
 def delta_between(old: MetaRecord, new: MetaRecord) -> MetaDelta:
     before = {tenant.number: tenant.version for tenant in old.tenants}
     after = {tenant.number for tenant in new.tenants}
+    changed = tuple(tenant for tenant in new.tenants if before.get(tenant.number) != tenant.version)
+    expiries = new.key_expiries
     return MetaDelta(
         old.version,
         new.version,
-        tuple(tenant for tenant in new.tenants if before.get(tenant.number) != tenant.version),
+        changed,
         tuple(number for number in before if number not in after),
         new.nodes if new.nodes != old.nodes else None,
         new.groups if new.groups != old.groups else None,
         new.table if new.table != old.table else None,
+        key_expiries={key.id: expiries[key.id] for tenant in changed for key in tenant.keys if key.id in expiries},
     )
 
 

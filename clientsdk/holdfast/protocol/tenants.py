@@ -106,3 +106,10 @@ class Principal(Struct, frozen=True):
     key: str
     role: KeyRole
     prefix: str = ""
+    origin: str = ""
+    """The id of the key from which this key descends through overlapping rotations, if there is one."""
+
+    @property
+    def request_scope(self) -> str:
+        """The namespace of the caller's request ids. A retry is recognized although its key was rotated meanwhile."""
+        return self.origin or self.key

@@ -246,8 +246,8 @@ class AdminServiceServicer:
         raise NotImplementedError('Method not implemented!')
 
     def RotateKey(self, request, context):
-        """Replaces an API key with a new one and revokes the old one immediately. The new secret appears only in this
-        response.
+        """Replaces an API key with a new one. The old one ends at once, or after the overlap. The new secret appears only in
+        this response.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

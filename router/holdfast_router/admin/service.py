@@ -148,17 +148,17 @@ class Administration:
             request.id, request.display or request.id, request.plan, weight, _quotas(plan, request.quotas), key
         )
         changed = await self._made(action, call, key)
-        return asked.TenantMade(info_of(self._numbered(changed.tenant)), text)
+        return asked.TenantMade(self._info_of(self._numbered(changed.tenant)), text)
 
     async def _list_tenants(self, request: asked.ListTenants, call: _Call) -> asked.TenantPage:
         limit = _limit(request.limit)
         is_operator = call.principal.tenant == OPERATOR
         seen = self._directory.tenants_after(request.cursor) if is_operator else [self._tenant("", call)]
         page, cursor = _page(seen, request.cursor, limit)
-        return asked.TenantPage([info_of(tenant) for tenant in page], cursor)
+        return asked.TenantPage([self._info_of(tenant) for tenant in page], cursor)
 
     async def _show_tenant(self, request: asked.ShowTenant, call: _Call) -> TenantInfo:
-        return info_of(self._tenant(request.tenant, call))
+        return self._info_of(self._tenant(request.tenant, call))
 
     async def _set_tenant(self, request: asked.SetTenant, call: _Call) -> TenantInfo:
         quotas, weight = request.quotas, request.weight
@@ -180,17 +180,26 @@ class Administration:
     async def _create_key(self, request: asked.CreateKey, call: _Call) -> KeyMade:
         key, text = new_key(request.name, request.role, request.prefix, _now_ms())
         tenant = self._tenant(request.tenant, call)
-        await self._made(changes.CreateKey(tenant.id, key), call, key)
-        return KeyMade(key_info(key), text)
+        action = changes.CreateKey(tenant.id, key)
+        if request.expires_in_ms is not None:
+            action = changes.CreateExpiringKey(tenant.id, key, request.expires_in_ms)
+        await self._made(action, call, key)
+        return self._new_key(key.id, text)
 
     async def _rotate_key(self, request: asked.RotateKey, call: _Call) -> KeyMade:
         key, text = new_key("", KeyRole.READ, "", _now_ms())
-        changed = await self._made(changes.RotateKey(request.key, key.id, key.salt, key.digest), call, key)
-        tenant = self._numbered(changed.tenant)
-        made = next((known for known in tenant.keys if known.id == key.id), None)
-        if made is None:
-            raise Conflict("another request has changed this key since it was rotated: list the keys to see its state")
-        return KeyMade(key_info(made), text)
+        fields = request.key, key.id, key.salt, key.digest
+        action = changes.RotateKey(*fields)
+        if request.overlap_ms or request.expires_in_ms is not None:
+            action = changes.RotateKeyWithExpiry(*fields, request.overlap_ms, request.expires_in_ms)
+        await self._made(action, call, key)
+        return self._new_key(key.id, text)
+
+    def _new_key(self, key_id: str, text: str) -> KeyMade:
+        found = self._directory.key(key_id)
+        if found is None:
+            raise Conflict("another request has changed this key since it was created: list the keys to see its state")
+        return KeyMade(key_info(found[1], self._directory.expiries.of(key_id)), text)
 
     async def _revoke_key(self, request: changes.RevokeKey, call: _Call) -> Done:
         await self._make(request, call)
@@ -306,12 +315,15 @@ class Administration:
 
     # Helpers.
 
+    def _info_of(self, tenant: Tenant) -> TenantInfo:
+        return info_of(tenant, self._directory.expiries.of)
+
     async def _make(self, action: Action, call: _Call, version: int = 0) -> Changed:
         return await self._metadata.make(call.principal, call.address, action, number=call.number, expected=version)
 
     async def _changed(self, action: Action, call: _Call, version: int = 0) -> TenantInfo:
         changed = await self._make(action, call, version)
-        return info_of(self._numbered(changed.tenant))
+        return self._info_of(self._numbered(changed.tenant))
 
     async def _made(self, action: Action, call: _Call, key: ApiKey) -> Changed:
         """Apply an administrative change that creates an API key.

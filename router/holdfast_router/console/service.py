@@ -209,12 +209,13 @@ class Console:
     async def _activity(self, request: Request) -> ASGIApp:
         caller, asked = self._charged(request), read_query(request, _OfRange)
         tenant = self._directory.visible(caller.tenant, asked.tenant)
+        info = info_of(tenant, self._directory.expiries.of)
         # The counts cover all of the tenant's locks, so an API key that is limited to a prefix may not see them.
         if caller.principal.prefix:
-            return json_of(TenantActivity(info_of(tenant)))
+            return json_of(TenantActivity(info))
         found = await self._all_activity.figures([tenant.number], asked.range, operator=caller.tenant == OPERATOR)
         used = self.activity.used(tenant.number)
-        return json_of(TenantActivity(info_of(tenant), used, found.recent[0], found.chart, found.coverage))
+        return json_of(TenantActivity(info, used, found.recent[0], found.chart, found.coverage))
 
     async def _awaited(self, request: Request) -> ASGIApp:
         """Return the locks with the most waiters from the first pages of the lock list. This is the fallback for

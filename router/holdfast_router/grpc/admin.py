@@ -103,7 +103,7 @@ class AdminService:
         return pb.CreateKeyResponse(key=translation.key_of(made.key), api_key=made.api_key)
 
     async def rotate_key(self, caller: Caller, message: pb.RotateKeyRequest) -> pb.RotateKeyResponse:
-        made = await self._change(caller, message.request_id, asked.RotateKey(message.key))
+        made = await self._change(caller, message.request_id, translation.rotate_key(message))
         return pb.RotateKeyResponse(key=translation.key_of(made.key), api_key=made.api_key)
 
     async def revoke_key(self, caller: Caller, message: pb.RevokeKeyRequest) -> pb.RevokeKeyResponse:

@@ -75,7 +75,23 @@ def create_key(message: pb.CreateKeyRequest) -> asked.CreateKey:
     role = _ROLES.get(message.role)
     if role is None:
         raise InvalidArgument(f"role must be a KeyRole value, got {message.role}")
-    return asked.CreateKey(message.tenant, message.name, role, message.prefix)
+    return checked(
+        asked.CreateKey,
+        tenant=message.tenant,
+        name=message.name,
+        role=role,
+        prefix=message.prefix,
+        expires_in_ms=milliseconds(message.expires_in, given=message.HasField("expires_in")),
+    )
+
+
+def rotate_key(message: pb.RotateKeyRequest) -> asked.RotateKey:
+    return checked(
+        asked.RotateKey,
+        key=message.key,
+        overlap_ms=milliseconds(message.overlap, given=message.HasField("overlap")),
+        expires_in_ms=milliseconds(message.expires_in, given=message.HasField("expires_in")),
+    )
 
 
 def list_locks(message: pb.ListTenantLocksRequest) -> asked.ListLocks:
@@ -158,7 +174,15 @@ def tenant_of(info: asked.TenantInfo) -> pb.Tenant:
 
 def key_of(info: asked.KeyInfo) -> pb.ApiKey:
     role, created_at = _ROLES_BACK.get(info.role), _moment(info.created_ms)
-    return pb.ApiKey(id=info.id, name=info.name, role=role, prefix=info.prefix, created_at=created_at)
+    return pb.ApiKey(
+        id=info.id,
+        name=info.name,
+        role=role,
+        prefix=info.prefix,
+        created_at=created_at,
+        expires_at=None if info.expires_ms is None else _moment(info.expires_ms),
+        replaced=info.replaced,
+    )
 
 
 def lock_of(detail: asked.LockDetail) -> tpb.Lock:

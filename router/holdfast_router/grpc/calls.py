@@ -401,5 +401,5 @@ def request_of(caller: Caller, request_id: str) -> bytes:
     if len(request_id) > REQUEST_ID_CHARS_MAX:
         raise InvalidArgument(f"request_id must be at most {REQUEST_ID_CHARS_MAX} characters, got {len(request_id)}")
     digest = blake2b(digest_size=16, person=b"holdfast grpc id")
-    digest.update(f"{caller.tenant} {caller.principal.key} ".encode() + request_id.encode())
+    digest.update(f"{caller.tenant} {caller.principal.request_scope} ".encode() + request_id.encode())
     return digest.digest()

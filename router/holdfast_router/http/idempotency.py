@@ -341,7 +341,7 @@ def request_id(principal: Principal, key: str) -> bytes:
         raise InvalidArgument(
             f"Idempotency-Key must be 1 to {KEY_CHARS_MAX} ASCII characters, and must be quoted if it contains spaces"
         )
-    text = f"{principal.tenant}\0{principal.key}\0{key}"
+    text = f"{principal.tenant}\0{principal.request_scope}\0{key}"
     return blake2b(text.encode(), digest_size=REQUEST_ID_BYTES).digest()
 
 

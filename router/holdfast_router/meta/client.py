@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import time
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
@@ -13,7 +12,16 @@ from typing import Any, Final, TypeVar
 
 import msgspec
 
-from holdfast.protocol.changes import CHANGE_ID_BYTES, Action, AuditFilter, AuditPage, Change, Changed, Note
+from holdfast.protocol.changes import (
+    CHANGE_ID_BYTES,
+    Action,
+    AuditFilter,
+    AuditPage,
+    Change,
+    Changed,
+    ExpiryAction,
+    Note,
+)
 from holdfast.protocol.errors import (
     BadMessage,
     Conflict,
@@ -37,7 +45,7 @@ from holdfast.protocol.frames import (
     encode,
 )
 from holdfast.protocol.labels import check_undisputed
-from holdfast.protocol.levels import HARDENED
+from holdfast.protocol.levels import DISTRIBUTED, HARDENED
 from holdfast.protocol.messages import META_GROUP, GroupRole, Msg
 from holdfast.protocol.redact import without_secrets
 from holdfast.protocol.tenants import Principal
@@ -90,7 +98,7 @@ class MetadataClient:
             OutcomeUnknown: The change may have been applied.
         """
         number = number or self._draw(CHANGE_ID_BYTES)
-        change = Change(number, principal.key, address, int(time.time() * 1000), action, expected)
+        change = Change(number, principal.key, address, self._directory.cluster_clock.now_ms(), action, expected)
         changed = await self._send(change)
         if changed.code:
             raise error_of(changed.code, changed.message)
@@ -105,7 +113,7 @@ class MetadataClient:
         while True:
             wait_s = min(max(ends - loop.time(), PAUSE_S), TRY_S)
             try:
-                self._check_labels(change.action)
+                self._check_level(change.action)
                 answers = await self._internal.ask(META_GROUP, 0, Kind.CHANGE, wait_s=wait_s, options=options)
                 return _changed_of(answers)
             except (OutcomeUnknown, Unavailable) as error:
@@ -115,9 +123,14 @@ class MetadataClient:
                     raise unknown or error from None
             await asyncio.sleep(PAUSE_S)
 
-    def _check_labels(self, action: Action) -> None:
-        """Reject labels that replicas of the meta group might validate differently at the group's current level."""
+    def _check_level(self, action: Action) -> None:
+        """Reject an action that the meta group's level lacks, or whose labels replicas might validate differently."""
         level = next((role.level for role in self._roles() if role.group == META_GROUP), None)
+        if isinstance(action, ExpiryAction):
+            if level is None:
+                raise Unavailable("the meta group has no leader: try again")
+            if level < DISTRIBUTED:
+                raise Conflict(f"keys can expire or overlap from level {DISTRIBUTED} on: run 'holdfast upgrade'")
         if level is not None and level >= HARDENED:
             return
         try:

@@ -18,6 +18,7 @@ from collections.abc import Callable, Collection, Iterator, Mapping
 
 import msgspec
 
+from holdfast.protocol._key_expiry import KeyExpiry
 from holdfast.protocol.errors import (
     Forbidden,
     HoldfastError,
@@ -36,12 +37,15 @@ from holdfast.protocol.tenants import OPERATOR, ApiKey, KeyRole, Principal, Quot
 from holdfast.servers.connections import FailedLogins
 
 from ..admission.meters import Meters
+from ._key_expiry import ClusterClock, ExpirySchedule
 
 replace = msgspec.structs.replace
 
 _DUMMY_KEY = ApiKey("", "", KeyRole.READ, "", bytes(SALT_BYTES), bytes(DIGEST_BYTES), 0)
 _ZERO_QUOTAS = Quotas(0, 0, 0, 0, 0, 0, 0, 0, 0)
 _NO_SECRET = "-" * SECRET_CHARS
+_EXPIRY_CHECK_S = 1.0
+"""The longest time between two checks for expired keys. A longer timer would miss a step of the wall clock."""
 _NOT_REACHED = "this router has not reached the meta group yet: try another router"
 
 Gone = Mapping[str, HoldfastError]
@@ -83,6 +87,9 @@ class Directory:
         self._sorted_ids: list[str] = []
         """The keys of ``_by_id`` in order, or an empty list if they have changed since a list last needed them."""
         self._keys: dict[str, tuple[Tenant, ApiKey]] = {}
+        self.cluster_clock = ClusterClock(clock)
+        self.expiries = ExpirySchedule(self.cluster_clock.now_ms)
+        self._expiry_timer: asyncio.TimerHandle | None = None
         self._revoked: OrderedDict[str, None] = OrderedDict()
         """The ids of the last ``KEYS_MAX`` keys that this router has seen revoked."""
         self._failed_logins = FailedLogins(clock)
@@ -99,7 +106,7 @@ class Directory:
         before = self.tenants
         changed = [tenant for tenant in record.tenants if before.get(tenant.number) != tenant]
         deleted = before.keys() - {tenant.number for tenant in record.tenants}
-        self._put(replace(record, tenants=()), changed, deleted)
+        self._put(replace(record, tenants=(), key_expiries={}), changed, deleted, record.key_expiries)
         return True
 
     def follow(self, delta: MetaDelta) -> bool:
@@ -110,10 +117,13 @@ class Directory:
             return False
         update = {"nodes": delta.nodes, "groups": delta.groups, "table": delta.table}
         others = {name: value for name, value in update.items() if value is not None}
-        self._put(replace(self.record, version=delta.version, **others), delta.changed, delta.deleted)
+        self._put(
+            replace(self.record, version=delta.version, **others), delta.changed, delta.deleted, delta.key_expiries
+        )
         return True
 
     def beat(self, beat: Beat) -> None:
+        self.cluster_clock.follow(beat)
         if self._confirm(beat.version):
             self.fresh_until = self._replica_until
             self.routers = max(beat.routers, 1)
@@ -126,7 +136,13 @@ class Directory:
         self._replica_until = self._clock() + self.silence_s
         return True
 
-    def _put(self, record: MetaRecord, changed: Collection[Tenant], deleted: Collection[int]) -> None:
+    def _put(
+        self,
+        record: MetaRecord,
+        changed: Collection[Tenant],
+        deleted: Collection[int],
+        expiries: Mapping[str, KeyExpiry],
+    ) -> None:
         """Store an update. Only changed and deleted tenants are processed, because there may be many tenants."""
         self.record = record
         before: list[tuple[Tenant, ApiKey]] = []
@@ -137,13 +153,17 @@ class Directory:
                 del self._by_id[known.id]
                 for key in known.keys:
                     del self._keys[key.id]
+                    self.expiries.discard(key.id)
                     before.append((known, key))
         if changed or deleted:
             self._sorted_ids = []
         for tenant in changed:
             self.tenants[tenant.number] = self._by_id[tenant.id] = tenant
             self.quotas[tenant.number] = tenant.quotas
-            self._keys.update((key.id, (tenant, key)) for key in tenant.keys)
+            for key in tenant.keys:
+                self._keys[key.id] = (tenant, key)
+                if key.id in expiries:
+                    self.expiries.add(key.id, expiries[key.id])
         gone = {key.id: error for tenant, key in before if (error := self._why_gone(tenant, key)) is not None}
         self._revoked.update((number, None) for number in gone if number not in self._keys)
         while len(self._revoked) > KEYS_MAX:
@@ -152,6 +172,24 @@ class Directory:
             self._waiting.remove((version, waiting))
             if not waiting.done():
                 waiting.set_result(None)
+        self._notify(gone)
+        self._expire_keys()
+
+    def _expire_keys(self) -> None:
+        """Report the keys that have just expired, and schedule the next check."""
+        self.close()
+        if not self.expiries.is_empty:
+            expired = self.expiries.take_expired()
+            delay_s = min(self.expiries.next_in_s, _EXPIRY_CHECK_S)
+            self._expiry_timer = asyncio.get_running_loop().call_later(delay_s, self._expire_keys)
+            self._notify({key: self.expiries.of(key).error() for key in expired})
+
+    def close(self) -> None:
+        """Cancel the next check for expired keys."""
+        if self._expiry_timer is not None:
+            self._expiry_timer.cancel()
+
+    def _notify(self, gone: Gone) -> None:
         if gone:
             for listener in self._on_gone:
                 listener(gone)
@@ -160,12 +198,14 @@ class Directory:
         now = self._keys.get(key.id)
         if now is None or now[1] != key:
             return Unauthenticated("this API key was revoked")
+        if self.expiries.has_expired(key.id):
+            return self.expiries.of(key.id).error()
         if now[0].state != TenantState.ACTIVE and tenant.state == TenantState.ACTIVE:
             return _suspended(now[0])
         return None
 
     def on_gone(self, listener: Callable[[Gone], None]) -> None:
-        """Register a listener that is called as soon as API keys are revoked or their tenant is suspended or deleted.
+        """Register a listener for API keys that expire or are revoked, or whose tenant is suspended or deleted.
 
         The listener must close the connections that use those keys.
         """
@@ -257,7 +297,7 @@ class Directory:
         """Return the principal for a key id, for a caller that has already proved that it has the key.
 
         Raises:
-            Unauthenticated: The key was revoked.
+            Unauthenticated: The key was revoked or has expired.
             Forbidden: The key's tenant is suspended.
             Unavailable: This router has not received the keys yet.
         """
@@ -269,10 +309,13 @@ class Directory:
         # The operator needs the status and the metrics most when no node has found a leader.
         if not self.is_confirmed and tenant.number != OPERATOR:
             raise Unavailable(_NOT_REACHED)
+        expiry = self.expiries.of(number)
+        if self.expiries.has_expired(number):
+            raise expiry.error()
         if tenant.state != TenantState.ACTIVE:
             self.meters.refused(tenant.number, "forbidden")
             raise _suspended(tenant)
-        return Principal(tenant.number, key.id, KeyRole(key.role), key.prefix)
+        return Principal(tenant.number, key.id, KeyRole(key.role), key.prefix, expiry.origin)
 
     def visible(self, home: int, text: str) -> Tenant:
         """Return the tenant with the id ``text`` as seen by a caller of tenant ``home``. An empty id means ``home``.

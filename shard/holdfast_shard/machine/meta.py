@@ -21,6 +21,7 @@ from holdfast.protocol.changes import (
     Note,
     decode_audit_filter,
     decode_change,
+    decode_change_without_expiry,
     decode_tenancy_change,
 )
 from holdfast.protocol.cluster import JoinTokenInfo
@@ -38,7 +39,7 @@ from holdfast.protocol.frames import (
     encode,
 )
 from holdfast.protocol.layout import Layout
-from holdfast.protocol.levels import COORDINATING, HARDENED, NEWEST, REVOKING
+from holdfast.protocol.levels import COORDINATING, DISTRIBUTED, HARDENED, NEWEST, REVOKING
 from holdfast.protocol.limits import CHANGE_BYTES_MAX
 from holdfast.protocol.messages import META_GROUP, MetaRecord, NodeRecord, SlotTable, decode_meta, owners_of
 from holdfast.protocol.tenants import OPERATOR, Quotas
@@ -72,7 +73,7 @@ class MetaMachine(BaseMachine):
     def __init__(self, record: MetaRecord, level: int = NEWEST, python: str | None = None) -> None:
         """Create a meta machine. See :class:`TextRules` for ``python``. If ``python`` is not given, ``apply`` may raise
         :class:`PythonUnknown`."""
-        super().__init__(encode(record), level)
+        super().__init__(encode(_stored(record)), level)
         self._python = python
         self._record = replace(record, tenants=())
         """The cluster record without its tenants. The record's version also increases when a tenant changes."""
@@ -123,7 +124,8 @@ class MetaMachine(BaseMachine):
     def record(self) -> MetaRecord:
         """The current cluster record, including the tenants. Each access builds a new one."""
         tenants = self.tenancy.tenants
-        return replace(self._record, tenants=tuple(tenants[number] for number in sorted(tenants)))
+        ordered = tuple(tenants[number] for number in sorted(tenants))
+        return replace(self._record, tenants=ordered, key_expiries=dict(self.tenancy.expiries))
 
     def _advance(self, clock_ms: int) -> None:
         """Do nothing, because the meta machine has no deadlines."""
@@ -225,7 +227,7 @@ class MetaMachine(BaseMachine):
         if len(encoded) > CHANGE_BYTES_MAX:
             return Changed(0, 0, int(Code.TOO_LARGE), f"a change has at most {CHANGE_BYTES_MAX} bytes")
         try:
-            change = decode_change(encoded) if self.level >= HARDENED else decode_tenancy_change(encoded)
+            change = _decode_change_at(self.level, encoded)
         except UNREADABLE as error:
             # The response is part of the digest, and the wording of the error depends on the msgspec version.
             message = "the change cannot be decoded" if self.level >= HARDENED else f"this is no change: {error}"
@@ -351,7 +353,9 @@ class MetaMachine(BaseMachine):
             head = (*head, len(key_use))
         shares = self.quota_shares.export()
         parts = [shares[at : at + SHARES_PER_CHUNK] for at in range(0, len(shares), SHARES_PER_CHUNK)]
-        return map(encode, chain([head, self._record, len(parts)], parts, self.tenancy.rows(), layout, key_use))
+        return map(
+            encode, chain([head, _stored(self._record), len(parts)], parts, self.tenancy.rows(), layout, key_use)
+        )
 
     def _key_use_rows(self) -> list[object]:
         return self._key_use.rows() if self.level >= COORDINATING else []
@@ -394,7 +398,7 @@ class MetaMachine(BaseMachine):
         self.quota_shares.filling, self.quota_shares.drained = _without_slots(record, self._layout)
 
     def rows_digest(self) -> bytes:
-        digest = blake2b(encode(self._record), digest_size=16)
+        digest = blake2b(encode(_stored(self._record)), digest_size=16)
         for row in chain(self.tenancy.rows(), self._layout.rows(), self._key_use_rows()):
             digest.update(encode(row))
         digest.update(encode(self.quota_shares.export()))
@@ -402,6 +406,17 @@ class MetaMachine(BaseMachine):
 
     def counts(self) -> dict[str, int]:
         return {"held": 0, "waiters": 0, "sessions": 0, "clients": 0, "slots": 0}
+
+
+def _stored(record: MetaRecord) -> tuple[object, ...]:
+    """Return the fields of the cluster record that snapshots and digests contain. Key expiries have their own rows."""
+    return record.version, record.cluster, record.nodes, record.groups, record.table, record.tenants
+
+
+def _decode_change_at(level: int, encoded: bytes) -> Change:
+    if level >= DISTRIBUTED:
+        return decode_change(encoded)
+    return decode_change_without_expiry(encoded) if level >= HARDENED else decode_tenancy_change(encoded)
 
 
 def _ends_backup(change: Change) -> bool:

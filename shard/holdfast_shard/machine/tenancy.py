@@ -14,6 +14,7 @@ from typing import Any, Final
 
 import msgspec
 
+from holdfast.protocol._key_expiry import NO_EXPIRY, KeyExpiry, check_key_durations
 from holdfast.protocol.changes import (
     CHANGE_ID_BYTES,
     Action,
@@ -21,6 +22,7 @@ from holdfast.protocol.changes import (
     Change,
     Changed,
     ClusterAction,
+    CreateExpiringKey,
     CreateJoinToken,
     CreateKey,
     CreateTenant,
@@ -29,6 +31,7 @@ from holdfast.protocol.changes import (
     ResumeTenant,
     RevokeKey,
     RotateKey,
+    RotateKeyWithExpiry,
     SetTenant,
     SuspendTenant,
 )
@@ -56,6 +59,7 @@ from holdfast.protocol.limits import (
 )
 from holdfast.protocol.tenants import OPERATOR, ApiKey, KeyRole, Quotas, Tenant, TenantState
 
+from ._key_expiries import KeyExpiries, requested_end_ms
 from .audit import Audit, Kept, Retention, View, view_of, view_of_key
 from .layout import LayoutState
 from .text_rules import TextRules, quoted
@@ -153,7 +157,12 @@ class _AnswerRow(msgspec.Struct, array_like=True, tag=3):
     actor: int = 0
 
 
-_Row = _NextRow | _TenantRow | _AuditRow | _AnswerRow
+class _ExpiryRow(msgspec.Struct, array_like=True, tag=4):
+    key: str
+    expiry: KeyExpiry
+
+
+_Row = _NextRow | _TenantRow | _AuditRow | _AnswerRow | _ExpiryRow
 _decode_row: Callable[[bytes], _Row] = decoder(_Row)  # type: ignore[arg-type]  # msgspec accepts unions
 
 
@@ -177,6 +186,7 @@ class Tenancy:
         self._level = level
         self.rules = TextRules(level, python)
         self.tenants: dict[int, Tenant] = {}
+        self.expiries = KeyExpiries()
         self.next_number = 1
         """The next tenant number. Numbers are never reused."""
         self._answers: dict[bytes, tuple[int, Changed]] = {}
@@ -195,7 +205,9 @@ class Tenancy:
             ResumeTenant: self._resume,
             DeleteTenant: self._delete,
             CreateKey: self._create_key,
+            CreateExpiringKey: self._create_key,
             RotateKey: self._rotate_key,
+            RotateKeyWithExpiry: self._rotate_key,
             RevokeKey: self._revoke_key,
             Note: self._note,
         }
@@ -321,6 +333,8 @@ class Tenancy:
             return None if home is None else self._key(home, change.key)
         if home is None:
             raise Forbidden("this key was revoked")
+        if self.expiries[change.key].has_passed(change.when_ms):
+            raise Forbidden("this key has expired")
         key, tenant = self._key(home, change.key), self.tenants[home]
         if key.role != KeyRole.ADMIN:
             raise Forbidden("this needs a key with role admin")
@@ -388,38 +402,65 @@ class Tenancy:
         if tenant.state != TenantState.SUSPENDED:
             raise Conflict(f"tenant {tenant.id} is {tenant.state}: suspend it first")
         self._forget(tenant)
+        for key in tenant.keys:
+            self.expiries.pop(key.id, None)
         del self.audit.counted[tenant.number]
         self._record(context, tenant.number, f"tenant {tenant.id}", view_of(tenant), {})
 
     def _create_key(self, action: CreateKey, tenant: Tenant | None, context: _Context) -> None:
         assert tenant is not None
-        self._check_new(action.key)
-        self._check_prefix(context.key, action.key.prefix)
-        self._check_room(tenant)
-        if tenant.number == OPERATOR and (action.key.role == KeyRole.LOCKS or action.key.prefix):
+        key, now_ms = action.key, context.change.when_ms
+        expires_in_ms = None
+        if isinstance(action, CreateExpiringKey):
+            key, expires_in_ms = replace(key, created_ms=now_ms), action.expires_in_ms
+        check_key_durations(expires_in_ms)
+        self._check_new(key)
+        self._check_prefix(context.key, key.prefix)
+        dropped = self._find_room(tenant, now_ms)
+        if tenant.number == OPERATOR and (key.role == KeyRole.LOCKS or key.prefix):
             raise InvalidArgument("the operator's keys take no locks: their role is admin or read, without a prefix")
-        self._put(self._touched(replace(tenant, keys=(*tenant.keys, action.key)), context))
-        self._record(context, tenant.number, f"key {action.key.id}", {}, view_of_key(action.key))
+        expiry = KeyExpiry(requested_end_ms(expires_in_ms, now_ms, self._lifetime_limit_ms(tenant, context)))
+        self._set_keys(tenant, (*tenant.keys, key), {key.id: expiry}, context)
+        self._drop_keys(dropped, context)
+        self._record(context, tenant.number, f"key {key.id}", {}, self._view_of_key(key))
 
     def _rotate_key(self, action: RotateKey, tenant: Tenant | None, context: _Context) -> None:
         assert tenant is not None
-        old = self._key(tenant.number, action.old)
-        new = replace(old, id=action.id, salt=action.salt, digest=action.digest, created_ms=context.change.when_ms)
+        old, now_ms = self._key(tenant.number, action.old), context.change.when_ms
+        new = replace(old, id=action.id, salt=action.salt, digest=action.digest, created_ms=now_ms)
+        overlap_ms, expires_in_ms = 0, None
+        if isinstance(action, RotateKeyWithExpiry):
+            overlap_ms, expires_in_ms = action.overlap_ms, action.expires_in_ms
+        check_key_durations(expires_in_ms, overlap_ms)
         self._check_new(new, stored=True)
         self._check_prefix(context.key, old.prefix)
-        keys = tuple(new if key.id == old.id else key for key in tenant.keys)
-        self._put(self._touched(replace(tenant, keys=keys), context))
-        self._record(context, tenant.number, f"key {old.id}", view_of_key(old), view_of_key(new))
+        limit_ms = self._lifetime_limit_ms(tenant, context)
+        if expires_in_ms is None:
+            end_ms = self.expiries.inherited_end_ms(old, now_ms, limit_ms)
+        else:
+            end_ms = requested_end_ms(expires_in_ms, now_ms, limit_ms)
+        before = self._view_of_key(old)
+        overlap = self.expiries.after_overlap(old, overlap_ms, now_ms)
+        if overlap is None:
+            keys = tuple(new if key.id == old.id else key for key in tenant.keys)
+            self._set_keys(tenant, keys, {new.id: KeyExpiry(end_ms)}, context)
+        else:
+            dropped = self._find_room(tenant, now_ms)
+            expiries = {old.id: overlap, new.id: KeyExpiry(end_ms, origin=overlap.origin or old.id)}
+            self._set_keys(tenant, (*tenant.keys, new), expiries, context)
+            self._drop_keys(dropped, context)
+        after = self._view_of_key(new)
+        if (old_expires_ms := self.expiries[old.id].expires_ms) is not None:
+            after["old_key_expires_ms"] = old_expires_ms
+        self._record(context, tenant.number, f"key {old.id}", before, after)
 
     def _revoke_key(self, action: RevokeKey, tenant: Tenant | None, context: _Context) -> None:
         assert tenant is not None
         old = self._key(tenant.number, action.key)
         self._check_prefix(context.key, old.prefix)
-        keys = tuple(key for key in tenant.keys if key.id != old.id)
-        if tenant.number == OPERATOR and not any(key.role == KeyRole.ADMIN for key in keys):
-            raise Conflict("this is the operator's last admin key: create another first, or nobody rules any more")
-        self._put(self._touched(replace(tenant, keys=keys), context))
-        self._record(context, tenant.number, f"key {old.id}", view_of_key(old), {})
+        before = self._view_of_key(old)
+        self._drop_keys([old.id], context)
+        self._record(context, tenant.number, f"key {old.id}", before, {})
 
     def _note(self, action: Note, tenant: Tenant | None, context: _Context) -> None:
         after: View = {"outcome": action.outcome} if action.outcome else {}
@@ -432,6 +473,55 @@ class Tenancy:
         check_key(key, self.rules, stored=stored)
         if key.id in self._by_key:
             raise Conflict("this key id is taken: make another key")
+
+    def _set_keys(
+        self, tenant: Tenant, keys: tuple[ApiKey, ...], changed: dict[str, KeyExpiry], context: _Context
+    ) -> None:
+        """Replace a tenant's keys and some of their expiries, unless that would lock the operator out."""
+        expiries = {key.id: changed.get(key.id, self.expiries[key.id]) for key in keys}
+        if tenant.number == OPERATOR:
+            _check_operator_access([expiries[key.id] for key in keys if key.role == KeyRole.ADMIN])
+        for key in tenant.keys:
+            self.expiries.pop(key.id, None)
+        self.expiries.update((key, expiry) for key, expiry in expiries.items() if expiry != NO_EXPIRY)
+        self._put(self._touched(replace(tenant, keys=keys), context))
+
+    def _drop_keys(self, ids: list[str], context: _Context) -> None:
+        """Remove keys that belong to one tenant."""
+        if ids:
+            owner = self.tenants[self._by_key[ids[0]]]
+            self._set_keys(owner, tuple(key for key in owner.keys if key.id not in ids), {}, context)
+
+    def _view_of_key(self, key: ApiKey) -> View:
+        expires_ms = self.expiries[key.id].expires_ms
+        return view_of_key(key) if expires_ms is None else {**view_of_key(key), "expires_ms": expires_ms}
+
+    def _lifetime_limit_ms(self, tenant: Tenant, context: _Context) -> int | None:
+        """Return the latest expiry that the actor may give a key, so that it cannot prolong its own access.
+
+        An overlap does not lower the limit: a key must be able to repeat its own rotation after a lost response.
+        """
+        return self.expiries[context.change.key].lifetime_end_ms if context.home == tenant.number else None
+
+    def _find_room(self, tenant: Tenant, now_ms: int) -> list[str]:
+        """Return the expired keys to drop when the tenant gets another key, or raise if valid keys leave no room.
+
+        Replaced keys always go. Others go only at a limit, because their owner may yet want to rotate them.
+        """
+        own, expiries = [key.id for key in tenant.keys], self.expiries
+        if replaced := [key for key in own if expiries[key].is_replaced and expiries[key].has_passed(now_ms)]:
+            return replaced
+        try:
+            self._check_room(tenant)
+        except Conflict:
+            expired = expiries.longest_expired(own, now_ms)
+            if expired is None and len(own) < KEYS_PER_TENANT_MAX:
+                counted = (key for key in expiries if len(self.tenants[self._by_key[key]].keys) > 1)
+                expired = expiries.longest_expired(counted, now_ms)
+            if expired is None:
+                raise
+            return [expired]
+        return []
 
     def _check_room(self, tenant: Tenant) -> None:
         if len(tenant.keys) >= KEYS_PER_TENANT_MAX:
@@ -489,7 +579,7 @@ class Tenancy:
                 change.key,
                 "" if context.key is None else context.key.name,
                 change.address,
-                action or str(type(change.action).__struct_config__.tag),
+                action or str(type(change.action).__struct_config__.tag).partition(":")[0],
                 tenant,
                 target,
                 before,
@@ -516,6 +606,7 @@ class Tenancy:
             ((1, tenant, counted[tenant.number]) for tenant in tenants),
             ((2, kept.record, kept.number) for kept in tail),
             ((3, number, answer, actor) for number, (actor, answer) in answers.items()),
+            ((4, key, expiry) for key, expiry in self.expiries.copy().items()),
         )
 
     @classmethod
@@ -525,6 +616,7 @@ class Tenancy:
         tenants: list[_TenantRow] = []
         records: list[_AuditRow] = []
         answers: list[_AnswerRow] = []
+        expiries = KeyExpiries()
         head: _NextRow | None = None
         for chunk in rows:
             row = _decode_row(chunk)
@@ -534,17 +626,28 @@ class Tenancy:
                 tenants.append(row)
             elif isinstance(row, _AuditRow):
                 records.append(row)
+            elif isinstance(row, _ExpiryRow):
+                expiries[row.key] = row.expiry
             else:
                 answers.append(row)
         if head is None:
             raise ValueError("the row with the tenant and audit counters is missing")
         found = cls([row.tenant for row in tenants], level, python)
-        found.next_number = head.next_number
+        if not expiries.keys() <= found._by_key.keys():
+            raise ValueError("an expiry belongs to no API key")
+        found.next_number, found.expiries = head.next_number, expiries
         kept = [Kept(row.record, row.number or row.record.seq) for row in records]
         found.audit = Audit(level, head.audit_seq, kept, {row.tenant.number: row.counted for row in tenants})
         for answer in answers:
             found._remember(answer.id, answer.actor, answer.answer)
         return found
+
+
+def _check_operator_access(admin_keys: list[KeyExpiry]) -> None:
+    if not admin_keys:
+        raise Conflict("this is the operator's last admin key: create another first, or nobody rules any more")
+    if all(each.expires_ms is not None for each in admin_keys):
+        raise Conflict("the operator must keep one admin key that never expires: create another first")
 
 
 def _retention_of_answers() -> Retention[bytes]:

@@ -11,6 +11,7 @@ from ..machine import META_GROUP, MetaMachine
 from ..raft.disk import Disk
 from .controller import Controller
 from .engine_loop import EngineLoop
+from .environment import Clocks
 from .listener import Listener
 from .members import Members
 from .meta_group import AuditFile, MetaWatch
@@ -37,6 +38,7 @@ class MetaDuties:
         controller: Controller,
         on_leading: Callable[[], None],
         now: Callable[[], float],
+        clocks: Clocks | None = None,
     ) -> None:
         machine, replica = engine.machines[META_GROUP], engine.host.replicas[META_GROUP]
         assert isinstance(machine, MetaMachine)
@@ -46,7 +48,12 @@ class MetaDuties:
         self._index = 0
         """The last index that :meth:`after_turn` has processed."""
         self.watch = MetaWatch(
-            machine, replica, AuditFile(disk), broadcast=listener.broadcast, routers=lambda: listener.routers
+            machine,
+            replica,
+            AuditFile(disk),
+            broadcast=listener.broadcast,
+            routers=lambda: listener.routers,
+            clocks=clocks,
         )
         self.balancer = QuotaBalancer(
             formation,

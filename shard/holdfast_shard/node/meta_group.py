@@ -8,6 +8,7 @@ start. The file may be renamed at any time; a new one is then created.
 from __future__ import annotations
 
 import asyncio
+import time
 from collections.abc import Callable
 from contextlib import suppress
 from typing import Final
@@ -25,6 +26,7 @@ from ..machine import META_GROUP, MetaMachine
 from ..machine.audit import Audit
 from ..raft.disk import Disk
 from ..raft.replica import Replica
+from .environment import Clocks
 from .exchange import exchange
 from .members import Members
 
@@ -46,12 +48,14 @@ class MetaWatch:
         *,
         broadcast: Callable[[Msg, bytes], object],
         routers: Callable[[], int],
+        clocks: Clocks | None = None,
     ) -> None:
         self._machine = machine
         self._replica = replica
         self._audit = audit
         self._broadcast = broadcast
         self._routers = routers
+        self._clocks = clocks or Clocks(time.time, time.monotonic)
         self._told = machine.record
         self._leads = False
         self._index_at_start = replica.applied_index
@@ -100,7 +104,8 @@ class MetaWatch:
     def _heartbeat(self) -> tuple[Msg, bytes]:
         version = self._told.version
         if self._leads:
-            return Msg.BEAT, encode(Beat(version, self._routers()))
+            clocks = self._clocks
+            return Msg.BEAT, encode(Beat(version, self._routers(), clocks.wall_ms, int(clocks.unix_s() * 1000)))
         return Msg.TENANTS, encode(MetaDelta(version, version, confirmed=True))
 
 

@@ -497,6 +497,7 @@ class Node:
             controller=self.controller,
             on_leading=self._reporter.begin,
             now=self._now,
+            clocks=self.clocks,
         )
         for kind, body in self._meta.watch.greeting():
             self.listener.broadcast(kind, body)

@@ -41,7 +41,14 @@ def of_tenant(info: TenantInfo) -> Told:
 
 
 def of_key(info: KeyInfo, text: str) -> Told:
-    return {"key": info.id, "name": info.name, "role": info.role, "prefix": info.prefix, "api_key": text}
+    return {
+        "key": info.id,
+        "name": info.name,
+        "role": info.role,
+        "prefix": info.prefix,
+        "api_key": text,
+        "lifetime_ms": info.expires_ms and info.expires_ms - info.created_ms,
+    }
 
 
 def of_lock(detail: LockDetail) -> Told:
@@ -152,6 +159,9 @@ class ByStream:
 
     async def _ask_of_keys(self, do: str, given: dict[str, Any]) -> Told:
         made: KeyMade
+        for field, argument in (("expires_in_ms", "expires"), ("overlap_ms", "overlap")):
+            if field in given:
+                given[argument] = given.pop(field) / 1000
         match do:
             case "key.create":
                 made = await self._admin.create_key(**given)
@@ -194,6 +204,8 @@ class ByGrpc:
             ttl_ms = quotas.pop("ttl_ms", None)
             ttl = Duration(seconds=ttl_ms // 1000) if ttl_ms is not None else None
             fields["quotas"] = pb.Quotas(**quotas, ttl=ttl)
+        for name in {"expires_in_ms", "overlap_ms"} & fields.keys():
+            fields[name.removesuffix("_ms")] = Duration(seconds=fields.pop(name) // 1000)
         for name in {"since_ms", "until_ms"} & fields.keys():
             moment = fields[name[:5]] = Timestamp()
             moment.FromMilliseconds(fields.pop(name))
@@ -214,6 +226,8 @@ class ByGrpc:
                 key = response.key
                 assert abs(key.created_at.seconds - 1.7e9) < 1e9
                 found = {"key": key.id, "name": key.name, "role": _ROLES[key.role], "prefix": key.prefix}
+                lifetime_ms = key.expires_at.ToMilliseconds() - key.created_at.ToMilliseconds()
+                found["lifetime_ms"] = lifetime_ms if key.HasField("expires_at") else None
                 return {**found, "api_key": response.api_key}
             case "lock.list":
                 return {"locks": [self._lock(lock) for lock in response.locks], "cursor": response.next_page_token}

@@ -156,6 +156,18 @@ async def test_tenant_admin_creates_rotates_and_revokes_keys(office: Office) -> 
     assert await listed(reader, "lock.list", "locks", prefix="jobs/") == []
 
 
+async def test_rotation_with_overlap_keeps_both_keys_valid_and_passes_on_the_lifetime(office: Office) -> None:
+    _, owner, _ = await owned(office, "expiry")
+    old = await owner.ask("key.create", {"name": "worker", "expires_in_ms": 7_200_000})
+    new = await owner.ask("key.rotate", {"key": old["key"], "overlap_ms": 3_600_000})
+    for each in (old, new):
+        assert (each["name"], each["lifetime_ms"]) == ("worker", 7_200_000)
+        assert await listed(await office.of(each["api_key"]), "lock.list", "locks") == []
+    assert (await owner.ask("key.rotate", {"key": new["key"], "expires_in_ms": 60_000}))["lifetime_ms"] == 60_000
+    assert await refused(owner, "key.create", expires_in_ms=0) == "invalid-argument"
+    assert await refused(owner, "key.rotate", key=old["key"], overlap_ms=-1000) == "invalid-argument"
+
+
 async def test_caller_that_rotates_or_revokes_own_key_receives_response(office: Office) -> None:
     """Without the response, the caller would never learn its new key."""
     _, owner, key = await owned(office, "own-key")
