@@ -27,12 +27,13 @@ from ..protocol.errors import BadMessage, Conflict, OutcomeUnknown, Unavailable
 from ..protocol.frames import UNREADABLE, encode
 from ..protocol.limits import PROTOCOL_VERSION
 from ..protocol.messages import Hello, Msg, Role, decode_refusal
-from ..protocol.stream import Connection, open_connection
+from ..protocol.stream import Connection
 from ..protocol.tls import trust_of
 from . import confinement
 from .diagnosis import why_not_connected, why_not_greeted
 from .dns import addresses_of
 from .forgotten import warn_of_forgotten_client
+from .opening import connect_protocol
 from .racing import race
 from .url import Address
 
@@ -94,11 +95,10 @@ class AdminTransport:
             raise Unavailable(f"{join_address(host, port)}: {why}") from None
 
     async def _greet(self, host: str, port: int, address: str) -> Connection:
-        tls = self._tls.current() if self._tls else None
         connection = Connection(_weakly(self._message), _weakly(self._closed))
         greeted = self._greetings[connection] = self._loop.create_future()
         try:
-            await open_connection(lambda: connection, address, port, tls, host)
+            await connect_protocol(lambda: connection, address, port, self._tls, host)
             connection.send(Msg.HELLO, 0, 0, encode(Hello(PROTOCOL_VERSION, Role.CLIENT, self._key, agent="admin")))
             await greeted
         except BaseException:

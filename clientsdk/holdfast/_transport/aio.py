@@ -21,6 +21,7 @@ from holdfast._transport.dialing import Attempt
 from holdfast._transport.dns import addresses_of
 from holdfast._transport.exit_handlers import at_end
 from holdfast._transport.forgotten import RECHECK_S, warn_of_forgotten_client
+from holdfast._transport.opening import connect_protocol
 from holdfast._transport.url import Address
 from holdfast._util.clock import boottime_ms, wall_ms
 from holdfast._util.fork import after_fork_in_child
@@ -29,7 +30,7 @@ from holdfast.core.runtime import settle
 from holdfast.errors import BadMessage, HoldfastError, Unavailable
 from holdfast.protocol.frames import UNREADABLE
 from holdfast.protocol.messages import Msg
-from holdfast.protocol.stream import Connection, open_connection, turn_end
+from holdfast.protocol.stream import Connection, turn_end
 from holdfast.protocol.tls import ClientTls
 
 T = TypeVar("T")
@@ -295,7 +296,7 @@ class Link(Connector):
             address = self._plan.choose(attempt.host, await self._addresses_of(host, port))
             self._wake_dialer()  # The host may have more addresses than were known.
             make = partial(Connection, self._message, self._closed, on_open=opened)
-            attempt.cancel = (await open_connection(make, address, port, self._context(), host)).abort
+            attempt.cancel = (await connect_protocol(make, address, port, self._tls, host)).abort
         except DIAL_ERRORS as error:
             self._attempt_failed(attempt, error)
 

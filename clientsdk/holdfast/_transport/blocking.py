@@ -27,9 +27,11 @@ from typing import Any, Final, TypeVar
 from holdfast._transport.base import Connector, log
 from holdfast._transport.blocking_call import BlockingCall, Waiter, ring
 from holdfast._transport.blocking_connection import BlockingConnection
+from holdfast._transport.confinement import NOWHERE
 from holdfast._transport.dialer import DIAL_ERRORS
 from holdfast._transport.dialing import DIAL_S_MAX, Attempt
 from holdfast._transport.dns import addresses_within
+from holdfast._transport.opening import current_context
 from holdfast._transport.release_timer import ReleaseTimer, rescue_releases
 from holdfast._transport.standby import Alarm, Standby, open_standby
 from holdfast._transport.threads import (
@@ -56,6 +58,8 @@ OVERDUE_MS: Final = 50.0
 """How overdue a timer must be before the keeper thread assumes that the listener thread is stuck, and takes over."""
 RETRY_MS: Final = 100.0
 """The pause before retrying when the system could not start a thread."""
+FIRST_DIAL_S: Final = 1.0
+"""The longest time that ``connected`` waits if it is the first use of a lazy client."""
 
 T = TypeVar("T")
 
@@ -123,6 +127,8 @@ class BlockingLink(Connector):
         self._needs_dialer = False
         """Whether the dialer thread has to take a turn. That thread runs only while connections are being opened."""
         self._is_dialing = False
+        self._unused_since_ms: float | None = None if address == NOWHERE else clock_ms()
+        """The time at which the transport was created, or None once it has started connecting."""
         self._dialer_bell = threading.Lock()
         """A mutex that is released to wake the dialer thread."""
         self._closed = threading.Event()
@@ -333,18 +339,21 @@ class BlockingLink(Connector):
 
     def start(self) -> None:
         self.core.check_open()
+        self._unused_since_ms = None
         if self._connection is None and not self._is_dialing:
             self._wake_dialer()
 
     async def open(self, *, lazy: bool) -> None:
-        """Connect and raise the errors of :meth:`ready`. If ``lazy`` is set, only start connecting."""
-        if lazy:
-            self.start()
-        else:
+        """Connect and raise the errors of :meth:`ready`. If ``lazy`` is set, leave that to the first use."""
+        if not lazy:
             await self.ready()
 
     def is_connected(self) -> bool:
-        if self._keeper is None:
+        if (since_ms := self._unused_since_ms) is not None:
+            # Wait no longer than the client has existed: a program that checks at once does not expect a connection.
+            with contextlib.suppress(HoldfastError):
+                self.run(self.ready(min((self._clock_ms() - since_ms) / 1000, FIRST_DIAL_S)))
+        elif self._keeper is None:
             self.run(self._look())  # No thread has read the socket since the last call.
         return self.core.connected
 
@@ -353,7 +362,11 @@ class BlockingLink(Connector):
 
     def listen(self, callback: Callable[[bool], object]) -> None:
         super().listen(partial(self.call_back, callback))
-        self._start_keeper()
+        self.surely(self._start_if_unused)
+
+    def _start_if_unused(self) -> None:
+        if self._unused_since_ms is not None and not self.core.closing:
+            self.start()
 
     async def close(self) -> None:
         if self.core.closed:
@@ -454,7 +467,8 @@ class BlockingLink(Connector):
             self._wake_dialer()  # The host may have more addresses than were known.
 
         self._turn(choose)
-        return BlockingConnection(address, port, host, self._context(), DIAL_S_MAX)  # The dialer ends it sooner.
+        context = current_context(self._tls) if self._tls is not None else None
+        return BlockingConnection(address, port, host, context, DIAL_S_MAX)  # The dialer ends it sooner.
 
     def _greet(self, attempt: Attempt, connection: BlockingConnection) -> None:
         """Read from an attempt's connection until the client adopts it or the attempt ends."""

@@ -8,9 +8,11 @@ import ssl
 from collections.abc import Iterable
 from typing import Final
 
+from holdfast._transport.opening import TLS_SETUP, connect_socket
+from holdfast._util.fork import delaying_forks
 from holdfast.errors import Unavailable
 from holdfast.protocol.limits import MESSAGE_BYTES_MAX
-from holdfast.protocol.stream import Splitter, open_socket, pack
+from holdfast.protocol.stream import Splitter, pack
 
 RECEIVED_BYTES: Final = 65_536
 """The maximum number of bytes read at once."""
@@ -23,7 +25,7 @@ class BlockingConnection:
 
     def __init__(self, address: str, port: int, host: str, tls: ssl.SSLContext | None, limit_s: float) -> None:
         """Connect to the router. Each step may take up to ``limit_s``."""
-        self._socket = open_socket(address, port, limit_s)
+        self._socket = connect_socket(address, port, limit_s)
         self.peer = f"{address}:{port}"
         self._splitter = Splitter()
         self.outbox: list[bytes] = []
@@ -36,7 +38,8 @@ class BlockingConnection:
             if port:
                 self._socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             if tls is not None and port:
-                self._tls = tls.wrap_bio(self._incoming, self._outgoing, server_hostname=host)
+                with delaying_forks(TLS_SETUP):
+                    self._tls = tls.wrap_bio(self._incoming, self._outgoing, server_hostname=host)
                 self._shake_hands(self._tls)
         except BaseException:
             self._socket.close()
@@ -45,7 +48,8 @@ class BlockingConnection:
     def _shake_hands(self, tls: ssl.SSLObject) -> None:
         while True:
             try:
-                tls.do_handshake()
+                with delaying_forks(TLS_SETUP):
+                    tls.do_handshake()
                 done = True
             except ssl.SSLWantReadError:
                 done = False

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import logging
-import ssl
 from collections.abc import Callable
 from functools import partial
 from math import inf
@@ -154,10 +153,6 @@ class Dialer:
             self._schedule_return()
 
     # The handshake and the probe.
-
-    def _context(self) -> ssl.SSLContext | None:
-        """Return the TLS context for a new connection. It trusts the CAs that the CA file contains now."""
-        return self._tls.current() if self._tls is not None else None
 
     def _hello_for(self, attempt: Attempt) -> bytes:
         return encode(msgspec.structs.replace(self._hello, process=self.core.process, turn=attempt.turn))

@@ -4,11 +4,14 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import encodings.idna  # noqa: F401 - the resolver, ssl and uvloop would import it in a background thread
 import socket
 import threading
 from collections.abc import Callable
 from ipaddress import ip_address
 from queue import Empty, SimpleQueue
+
+from holdfast._util.fork import delaying_forks
 
 Found = list[str] | OSError
 
@@ -60,7 +63,8 @@ def _look_up(host: str, port: int, tell: Callable[[Found], object]) -> None:
 
     def look() -> None:
         try:
-            known = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)
+            with delaying_forks(f"a lookup of {host}"):
+                known = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)
             tell(list(dict.fromkeys(str(where[0]) for *_, where in known)))
         except OSError as error:
             tell(error)

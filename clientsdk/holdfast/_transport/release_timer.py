@@ -20,7 +20,7 @@ from typing import Any, Final, Protocol
 from holdfast._transport.base import FAREWELL_LOOK_S, FAREWELL_S
 from holdfast._transport.exit_handlers import at_end
 from holdfast._transport.threads import start_thread
-from holdfast._util.fork import after_fork_in_child, before_fork
+from holdfast._util.fork import after_fork_in_child, before_fork, delaying_forks
 from holdfast.core.call import Call, Nobody
 from holdfast.core.client import ClientCore
 from holdfast.core.lock import LazyRelease
@@ -130,7 +130,8 @@ class ReleaseTimer:
     def _start(self) -> KernelAlarm | PortableAlarm | None:
         alarm: KernelAlarm | PortableAlarm
         try:
-            alarm = KernelAlarm()
+            with delaying_forks("the import of ctypes"):
+                alarm = KernelAlarm()
         except (OSError, ImportError, AttributeError):
             alarm = PortableAlarm()
         if start_thread("holdfast release timer", partial(self._keep_time, alarm)) is not None:

@@ -2,8 +2,25 @@
 
 from __future__ import annotations
 
+import contextlib
+import logging
 import os
-from collections.abc import Callable
+import threading
+import time
+from collections.abc import Callable, Iterator
+from typing import Final
+
+FORK_WAIT_S: Final = 3.0
+"""The longest time that a fork waits for other threads. No connection attempt of the process begins meanwhile."""
+_POLL_S: Final = 0.001
+
+log = logging.getLogger("holdfast")
+
+# No mutex guards these two, because a signal handler may fork. Each side writes its entry before it reads the other's.
+_sections: Final[dict[object, tuple[int, str, float]]] = {}
+"""The thread, the subject and the start time of each running :func:`delaying_forks` block."""
+_forking: Final[set[int]] = set()
+"""The threads that are about to fork."""
 
 
 def before_fork(callback: Callable[[], object]) -> None:
@@ -16,3 +33,52 @@ def after_fork_in_child(callback: Callable[[], object]) -> None:
     """Call ``callback`` in each forked child. Do nothing on a system without ``fork``, such as Windows."""
     if hasattr(os, "register_at_fork"):
         os.register_at_fork(after_in_child=callback)
+
+
+@contextlib.contextmanager
+def delaying_forks(subject: str) -> Iterator[None]:
+    """Keep other threads from forking during the block, for at most ``FORK_WAIT_S``.
+
+    Imports, the resolver and OpenSSL take process-wide mutexes, which would stay locked forever in the child.
+    ``subject`` names the work. While one block is overdue, forks do not wait for others with the same subject.
+    """
+    me, section = threading.get_ident(), object()
+    until_s = time.monotonic() + 2 * FORK_WAIT_S
+    # A pending fork is already waiting for this thread's other sections, which could not end while it sleeps here.
+    may_wait = me not in _forking and all(thread != me for thread, _, _ in _sections.copy().values())
+    try:
+        while True:
+            _sections[section] = me, subject, time.monotonic()
+            if not (_forking and may_wait and time.monotonic() < until_s):
+                break
+            _sections.pop(section, None)
+            time.sleep(_POLL_S)
+        yield
+    finally:
+        _sections.pop(section, None)
+
+
+def _wait_for_sections() -> None:
+    me, until_s = threading.get_ident(), time.monotonic() + FORK_WAIT_S
+    _forking.add(me)
+    while sections := [(subject, begun_s) for thread, subject, begun_s in _sections.copy().values() if thread != me]:
+        now_s = time.monotonic()
+        overdue = {subject for subject, begun_s in sections if now_s >= min(begun_s + FORK_WAIT_S, until_s)}
+        if all(subject in overdue for subject, _ in sections):
+            log.warning("forking during %s, which has taken over %g s", " and ".join(sorted(overdue)), FORK_WAIT_S)
+            return
+        time.sleep(_POLL_S)
+
+
+def _reset_child() -> None:
+    _sections.clear()
+    _forking.clear()
+
+
+if hasattr(os, "register_at_fork"):
+    # This hook runs after the SDK's others, which may need a connection, and before ``logging`` takes its mutex.
+    os.register_at_fork(
+        before=_wait_for_sections,
+        after_in_parent=lambda: _forking.discard(threading.get_ident()),
+        after_in_child=_reset_child,
+    )

@@ -130,6 +130,11 @@ class ThreadLink(SimulatedLink, BlockingLink):
         self._close_alarm()  # No thread is waiting on a socket.
         self._callbacks_left = 0
         self._callback_thread: threading.Thread | None = None
+        self._unused_since_ms = None  # ``connected`` must not wait for a clock that stands still.
+
+    async def open(self, *, lazy: bool) -> None:
+        self.start()
+        await super().open(lazy=lazy)
 
     def run(self, work: Coroutine[Any, Any, T]) -> T:
         world, me, over = self.world, threading.current_thread(), threading.Event()

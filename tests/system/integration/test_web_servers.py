@@ -43,6 +43,19 @@ import counting
 app = flask.Flask(__name__)
 app.get("/")(counting.count)
 """
+LAZY = """
+import os
+import holdfast.sync
+
+client = holdfast.sync.connect(os.environ["HOLDFAST_URL"].replace("127.0.0.1", "localhost"), lazy=True, timeout=20)
+if os.environ["IS_DIALING"]:
+    client.on_connection(bool)
+
+def app(environ, start_response):
+    client.get("orders/7")
+    start_response("200 OK", [])
+    return [b"connected"]
+"""
 CELERY = """
 import os
 import celery
@@ -115,6 +128,35 @@ def test_gunicorn_workers_lose_no_update_across_router_restart(cluster: LocalClu
         with ThreadPoolExecutor(2 * WORKERS) as pool:
             assert set(pool.map(ask, range(REQUESTS))) == {"counted"}
     assert counted(program) == REQUESTS
+
+
+@pytest.fixture
+def busy_loop() -> Iterator[None]:
+    with subprocess.Popen([sys.executable, "-c", "while True: pass"]) as process:
+        yield
+        process.kill()
+
+
+@pytest.mark.long
+@pytest.mark.usefixtures("busy_loop")
+@pytest.mark.parametrize("starts", [4, pytest.param(200, marks=[pytest.mark.soak, pytest.mark.timeout(1200)])])
+def test_preloaded_gunicorn_workers_all_connect(cluster: LocalCluster, tmp_path: Path, starts: int) -> None:
+    """Each start has a new master. Every second master begins to connect just before it forks."""
+    (tmp_path / "lazy.py").write_text(LAZY)
+    (address,) = free_addresses(1)
+    command = ("gunicorn", "--preload", "--bind", address, "lazy:app")
+
+    def responds() -> bool:
+        try:
+            assert client.get("/").text == "connected"
+        except httpx.ConnectError:
+            return False
+        return True
+
+    with httpx.Client(base_url=f"http://{address}", timeout=30) as client:
+        for start in range(starts):
+            with running(tmp_path, cluster, *command, IS_DIALING="yes" * (start % 2)):
+                wait_until(responds, f"the worker of start {start}", 60)
 
 
 @pytest.mark.long

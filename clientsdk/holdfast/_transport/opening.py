@@ -1,0 +1,50 @@
+"""Opens connections to routers in such a way that another thread may fork at any time."""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+import ssl
+from collections.abc import Callable
+from typing import Final, TypeVar
+
+from holdfast._util.fork import delaying_forks
+from holdfast.protocol.stream import open_connection, open_socket
+from holdfast.protocol.tls import Trust
+
+TLS_SETUP: Final = "the setup of TLS"
+
+AnyProtocol = TypeVar("AnyProtocol", bound=asyncio.Protocol)
+
+
+def current_context(trust: Trust) -> ssl.SSLContext:
+    """Return the TLS context for a new connection. It trusts the CAs that the CA file contains now."""
+    with delaying_forks(TLS_SETUP):
+        return trust.current()
+
+
+def connect_socket(address: str, port: int, limit_s: float) -> socket.socket:
+    """Connect to an IP address, or with port 0 to a Unix socket. A fork does not wait for the network."""
+    if not port:
+        return open_socket(address, port, limit_s)
+    with delaying_forks(f"a lookup of {address}"):
+        family, kind, protocol, _, place = socket.getaddrinfo(address, port, type=socket.SOCK_STREAM)[0]
+    opened = socket.socket(family, kind, protocol)
+    try:
+        opened.settimeout(limit_s)
+        opened.connect(place)
+    except BaseException:
+        opened.close()
+        raise
+    return opened
+
+
+async def connect_protocol(
+    make: Callable[[], AnyProtocol], address: str, port: int, trust: Trust | None, host: str
+) -> AnyProtocol:
+    """Connect like :func:`connect_socket`, with asyncio. An IP address needs no thread of the loop's executor."""
+    if trust is None:
+        return await open_connection(make, address, port, None, host)
+    # The event loop runs the steps of the handshake, so a fork in another thread has to wait for all of it.
+    with delaying_forks(f"a TLS handshake with {address}:{port}"):
+        return await open_connection(make, address, port, trust.current(), host)
