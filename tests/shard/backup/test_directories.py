@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+import io
 import json
 import os
 from contextlib import closing
@@ -124,6 +125,13 @@ def test_missing_slots_need_confirmation_or_earlier_backup(tmp_path, history, ba
     assert (found["groups"], found["marks"], found["slots_missing"]) == (1, 2, 2048)
     _, found, _ = backup(node, options=["--fill", earlier])
     assert (found["groups"], found["marks"], found["slots_missing"]) == (2, 5, 0)
+
+
+def test_earlier_backup_is_read_from_standard_input(tmp_path, history, backup, monkeypatch) -> None:
+    node = history.store(tmp_path / "node", 1)
+    mark(history, 1, 3)
+    monkeypatch.setattr("sys.stdin", io.TextIOWrapper(io.BytesIO(history.back_up(tmp_path / "earlier").read_bytes())))
+    assert backup(node, options=["--fill", "-"])[1]["marks"] == 3
 
 
 def test_earlier_backup_replaces_replica_that_is_older(tmp_path, history, backup) -> None:
