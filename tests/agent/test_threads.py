@@ -38,7 +38,7 @@ from tests.support.polling import wait_until
 from tests.system.integration.interruptions import INTERRUPTED
 from tests.system.integration.running import holdfast as command
 
-from .conftest import RunningAgent
+from .conftest import HOLDFAST, RunningAgent
 
 LONG_S = 30.0
 """A time limit that is longer than any operation in these tests."""
@@ -556,6 +556,37 @@ def test_silent_program_keeps_lock_until_max_hold(client: holdfast.sync.Client, 
         assert not lock.held
     with pytest.raises(InvalidArgument, match="max_hold"):
         client.lock("jobs/32", max_hold=0)
+
+
+@pytest.mark.long
+def test_max_duration_frees_an_unchecked_lock_across_a_reload(
+    service: LocalCluster, tmp_path: Path, operator: holdfast.sync.Client
+) -> None:
+    with (
+        RunningAgent(service, tmp_path / "agent.sock", program=HOLDFAST) as agent,
+        holdfast.sync.connect(url_of(agent), agent.key, timeout=LONG_S) as client,
+    ):
+        lock = client.lock("jobs/hung", ttl=60, max_duration=2).acquire()
+        agent.reload()
+        with operator.lock("jobs/hung", wait=LONG_S), pytest.raises(LockLost, match="max_duration"):
+            lock.release()
+
+
+@pytest.mark.long
+def test_agent_stops_renewing_for_a_stopped_process_after_max_duration(
+    shared: RunningAgent, operator: holdfast.sync.Client
+) -> None:
+    program = (
+        "import holdfast.sync, signal, sys\n"
+        "with holdfast.sync.connect(*sys.argv[1:], timeout=30).lock('jobs/stopped', ttl=2, max_duration=1):\n"
+        "    signal.raise_signal(signal.SIGSTOP)"
+    )
+    with subprocess.Popen([sys.executable, "-c", program, url_of(shared), shared.key]) as process:
+        try:
+            assert os.WIFSTOPPED(os.waitpid(process.pid, os.WUNTRACED)[1])
+            operator.lock("jobs/stopped", wait=LONG_S).acquire().release()
+        finally:
+            process.kill()
 
 
 def test_connections_of_threads_that_have_ended_are_closed(

@@ -94,6 +94,24 @@ async def types(client: holdfast.Client) -> None:
     client.lock("a", tll=3)  # type: ignore[call-arg]
 
 
+async def types_of_decorators(client: holdfast.Client, threads: holdfast.sync.Client) -> None:
+    """State the types of decorated functions for mypy. This function is never called."""
+
+    async def in_task(order: int) -> str:
+        return str(order)
+
+    def in_thread(order: int) -> str:
+        return str(order)
+
+    lock = client.lock(lambda order: f"orders/{order}")
+    assert_type(lock, holdfast.LockDecorator[holdfast.Lock])
+    assert_type(await lock(in_task)(order=1), str)
+    assert_type(await client.once(in_thread, every=1)(in_task)(1), str | None)
+    assert_type(threads.lock(in_thread)(in_thread)(1), str)
+    assert_type(threads.once(in_thread, every=1)(in_thread)(1), str | None)
+    await lock(in_task)("1")  # type: ignore[arg-type]
+
+
 def types_of_threads(client: holdfast.sync.Client) -> None:
     """State the types of the API for threads for mypy. This function is never called."""
     with client.lock("a", ttl=1.5, wait=0, shared=True, session=client.session(ttl=5)) as lock:

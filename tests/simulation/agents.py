@@ -36,6 +36,7 @@ from holdfast.protocol.frames import EventKind, Mode, Options, Reason, decode_ev
 from holdfast.protocol.limits import WAIT_MS_MAX
 from holdfast.protocol.messages import Msg
 from tests.simulation.agent_links import SimulatedLink, SimulatedSocket
+from tests.simulation.hung_holders import outlast
 from tests.simulation.processes import ROUTER_PORT, known_by_name
 from tests.simulation.tenures import must_keep
 from tests.simulation.watch import LATE_S, Terms
@@ -361,6 +362,11 @@ class Program:
         if step.number == 0:
             await self._read(step.name)
         await self._hold(step)
+
+    async def hang(self, step: Step) -> None:
+        lock = await self._acquire(self._ask(step)._limited_to(step.hold))
+        if not await outlast(self._watch, lock, step):
+            await self._release(lock)
 
     async def hold_again(self, step: Step) -> None:
         """Repeatedly acquire a name that other clients rarely want, so that the agent makes most of the grants

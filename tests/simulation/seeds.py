@@ -8,6 +8,7 @@ from dataclasses import replace
 
 from holdfast.protocol.layout import REPLICA_COUNTS
 from holdfast.protocol.levels import NEWEST
+from tests.simulation.hung_holders import with_hangs
 from tests.simulation.key_plans import has_keys, with_keys
 from tests.simulation.plan import Ambush, Change, Plan, Size, draw_fault, draw_plan
 from tests.simulation.zone_plans import draw_spaced_plan, is_spaced, with_distance
@@ -78,6 +79,7 @@ def make_plan(seed: int) -> Plan:
     if is_spaced(seed):
         return draw_spaced_plan(seed)
     plan = _draw_changing_plan(seed) if has_changes(seed) else draw_plan(seed)
+    plan = with_hangs(plan)
     return with_distance(with_keys(plan) if has_keys(seed) else plan)
 
 

@@ -16,6 +16,7 @@ from typer.testing import CliRunner
 from holdfast.core import lease, session
 from tests.simulation import progress, search
 from tests.simulation.__main__ import app
+from tests.simulation.hung_holders import HANGS_FROM
 from tests.simulation.plan import RECIPE_STEPS, Plan
 from tests.simulation.run import Verdict, run
 from tests.simulation.search import first_failure
@@ -55,6 +56,11 @@ def test_acknowledgement_counts_although_an_old_copy_has_replaced_the_disk_since
 @pytest.mark.long
 def test_acquire_ends_in_time_although_it_has_waited_for_a_lazy_release() -> None:
     assert first_failure([64_741]) is None
+
+
+@pytest.mark.long
+def test_hung_holders_violate_no_guarantee() -> None:
+    assert first_failure([HANGS_FROM + 13]) is None
 
 
 @pytest.mark.long

@@ -22,6 +22,7 @@ from holdfast.errors import (
     Unavailable,
 )
 from holdfast.protocol.limits import SETTLE_MS_MAX
+from tests.simulation.hung_holders import outlast
 from tests.simulation.plan import LEFT_BEHIND, Step
 from tests.simulation.processes import DRIFT, ClientMachine
 from tests.simulation.tenures import must_keep
@@ -326,6 +327,12 @@ class SdkWorker:
         await self._acquire(lock)
         await asyncio.sleep(step.ttl * 1.2)
         await self._release(lock)
+
+    async def hang(self, step: Step) -> None:
+        lock = self._lock(step, max_duration=step.hold)
+        await self._acquire(lock)
+        if not await outlast(self._watch, lock, step):
+            await self._release(lock)
 
     async def abandon(self, step: Step) -> None:
         """Acquire a lock and let it expire."""

@@ -99,6 +99,10 @@ class _PerCall(Generic[L]):
         return self.current.token
 
     def _decorate(self, work: Callable[..., Any]) -> Any:
+        if not callable(work):
+            raise InvalidArgument(
+                f"a lock must decorate a function, got {work!r:.40}: pass a name in @client.lock(name)"
+            )
         self._example(work)
         namer = CallNamer(self._name, work)
 

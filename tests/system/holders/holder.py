@@ -85,9 +85,11 @@ class Holder(Timeline):
         self._finish = given.finish
         self._errors = Path(f"{given.finish}.errors")
         self._unread = b""
+        command = way.command(given)
+        at = command.index("--") if "--" in command else len(command)
         with self._errors.open("wb") as errors:
             self._process = subprocess.Popen(
-                [*way.command(given), *options], env=environment, cwd=ROOT, start_new_session=True,
+                [*command[:at], *options, *command[at:]], env=environment, cwd=ROOT, start_new_session=True,
                 stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=errors,
             )  # fmt: skip
         os.set_blocking(self._process.stdout.fileno(), False)

@@ -40,6 +40,11 @@ EXEMPTIONS = (
         "The way has no session.",
     ),
     Exemption(
+        ("max_duration",),
+        lambda way: not (way.has(Trait.SDK) or way.id.startswith("cli")),
+        "Only the SDK and `holdfast lock` have this limit.",
+    ),
+    Exemption(
         ("close",),
         lambda way: not way.has(Trait.SDK),
         "The way has no client object that another thread can close.",

@@ -252,6 +252,15 @@ async def release_in_outage(case: Case) -> None:
     await holder.ends_with("ok")
 
 
+@scenario(7)
+async def max_duration(case: Case) -> None:
+    """A hung holder loses its lock, which passes on long before its TTL although the holder does not release it."""
+    holder = await case.hold("--max-duration", "4")
+    await case.rival().granted()
+    holder.end_work()
+    await case.loses(holder, time.monotonic(), "expired")
+
+
 # The holder cannot renew.
 
 

@@ -64,6 +64,7 @@ SAID = [
     "",
     r"token \d+ remaining 30\nheld True \S+\ntried True\n",
     r"lost STOLEN maintenance\n",
+    r"shipping 7 with token \d+\n",
     r"task 0 holds it\ntask 1 holds it\ntask 2 holds it\n",
     r"held 100\n",
     r"holder b'ada' free 0\ncheck True True\nnames \['reports/1'\]\nlost FORCED\n",

@@ -26,10 +26,10 @@ SIGNALS_S = 3
 
 
 def make_lock(client, session, options):
-    name, times = options.name, {"ttl": options.ttl, "wait": options.wait}
+    name, times = options.name, {"ttl": options.ttl, "wait": options.wait, "max_duration": options.max_duration}
     match options.kind:
         case "session":
-            return session.lock(name, wait=options.wait)
+            return session.lock(name, wait=options.wait, max_duration=options.max_duration)
         case "once" | "once_without_retry":
             return client.once(name, every=WINDOW_S, retry=options.kind == "once", **times)
         case "claim":
@@ -41,7 +41,7 @@ def make_lock(client, session, options):
         case "lock_all":
             return client.lock_all([name, "another"], **times)
         case "election":
-            return client.election(name, ttl=options.ttl).campaign(wait=options.wait)
+            return client.election(name, ttl=options.ttl, max_duration=options.max_duration).campaign(wait=options.wait)
         case _:
             return client.lock(name, tree=options.kind == "tree", **times)
 
@@ -57,6 +57,11 @@ def check_held(lock):
         return True
     report("lost", "held")
     return False
+
+
+def hang(options):
+    while not options.finish.exists():
+        time.sleep(STEP_S)
 
 
 def on_lost(reason):
@@ -99,6 +104,8 @@ async def work_in_task(lock, options):
         report("lost", "cancellation")
         check_held(lock)
         await asyncio.sleep(CLEAN_UP_S)
+        if options.max_duration:
+            await asyncio.to_thread(hang, options)
         raise
     finally:
         listener.cancel()
@@ -160,6 +167,8 @@ def work_in_thread(lock, options):
             report("lost", "lost")
             check_held(lock)
     time.sleep(CLEAN_UP_S)
+    if options.max_duration:
+        hang(options)
     report("stopped")
     if options.kind == "claim":
         lock.done()
@@ -197,6 +206,7 @@ def run_threads(options):
 def main():
     arguments = parser()
     arguments.add_argument("--kind", required=True)
+    arguments.add_argument("--max-duration", type=float, help="also hang after the loss, until the work is ended")
     styles = ("asyncio", "asyncio_held_by_agent", "polls", "listens", "both")
     arguments.add_argument("--style", required=True, choices=styles)
     options = arguments.parse_args()

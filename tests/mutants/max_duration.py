@@ -1,0 +1,39 @@
+"""Bugs in the limit on how long a lock is held."""
+
+from holdfast.core.agent_hold import AgentHold
+from holdfast.core.duration import DurationLimit
+from holdfast.core.lock import HELD, Hold
+from tests.simulation.hung_holders import HANGS_FROM
+
+from .mutant import Mutant, Promise, Selection, Simulation, patch
+
+_KIT = Selection(("tests/sdk/kit/test_max_duration.py",))
+_SEEDS = Simulation(first=HANGS_FROM + 13)
+
+
+def _lease_deadline(self: Hold) -> float:
+    return self.lease.until_ms if self.state is HELD and self.lease and not self.core.closed else 0.0
+
+
+MUTANTS = (
+    Mutant(
+        "a deadline that ignores max_duration", Promise.ONE_HOLDER,
+        patch(Hold, "until_ms", property(_lease_deadline)), (_SEEDS, _KIT),
+    ),
+    Mutant(
+        "an agent's deadline that ignores max_duration", Promise.ONE_HOLDER,
+        patch(AgentHold, "_limited_deadline_ms", property(lambda self: self.deadline_ms)), (_SEEDS,),
+    ),
+    Mutant(
+        "a holder that is not notified at its max_duration", Promise.TOLD,
+        patch(DurationLimit, "end", lambda self, hold: None), (_SEEDS, _KIT),
+    ),
+    Mutant(
+        "a lock that is not released after its max_duration", Promise.NOTHING_LEFT,
+        patch(Hold, "release_overdue", lambda self, token: None), (_KIT,),
+    ),
+    Mutant(
+        "a reentrant hold that is released twice after its max_duration", Promise.ONE_HOLDER,
+        patch(Hold, "release_overdue", lambda self, token: self.group.release_grant(self.name, token)), (_KIT,),
+    ),
+)  # fmt: skip
