@@ -20,6 +20,7 @@ from weakref import WeakSet
 
 from holdfast._client import deadlocks
 from holdfast._transport.agent_socket import AgentConnection
+from holdfast._transport.api_keys import source_of
 from holdfast._transport.base import log
 from holdfast._transport.blocking import call_program
 from holdfast._transport.exit_handlers import notice_end
@@ -31,6 +32,7 @@ from holdfast._util.clock import boottime_ms, wall_ms
 from holdfast._util.process_id import PROCESS, this_process
 from holdfast.core.agent import AgentCore
 from holdfast.core.agent_hold import AgentHold
+from holdfast.core.agent_keys import KeyFollower
 from holdfast.core.agent_pool import Connection, Step
 from holdfast.core.client import LOOK_MS
 from holdfast.errors import HoldfastError
@@ -102,11 +104,14 @@ class AgentLink:
         self._callbacks = Teller("holdfast callbacks")
         self._listeners: list[Callable[[bool], object]] = []
         self._connections: WeakSet[AgentConnection] = WeakSet()
-        hello = Hello(PROTOCOL_VERSION, Role.PROCESS, api_key, identity=secrets.token_hex(16), agent="holdfast-python")
+        keys = source_of(api_key)
+        hello = Hello(PROTOCOL_VERSION, Role.PROCESS, keys.key, identity=secrets.token_hex(16), agent="holdfast-python")
         this_process()
         notice_end()
         self._throttle_log = ThrottleLog(boottime_ms, self.log)
         self.core = AgentCore(self, encode(hello), timeout_s * 1000, clock=boottime_ms, wall=wall_ms, process=PROCESS)
+        if keys.has_file:
+            self.core.pool.key_file = KeyFollower(keys, self.core)
         self.core.on_connection = self._tell_listeners
         deadlocks.register(self)
         self.reporter = reporter_of(telemetry, boottime_ms, self.log)

@@ -23,13 +23,14 @@ from ..protocol.administration import (
 )
 from ..protocol.backup import BackupRequest
 from ..protocol.changes import CHANGE_ID_BYTES
-from ..protocol.errors import BadMessage, Conflict, OutcomeUnknown, Unavailable
+from ..protocol.errors import BadMessage, Conflict, Forbidden, OutcomeUnknown, Throttled, Unauthenticated, Unavailable
 from ..protocol.frames import UNREADABLE, encode
 from ..protocol.limits import PROTOCOL_VERSION
-from ..protocol.messages import Hello, Msg, Role, decode_refusal
+from ..protocol.messages import Hello, Msg, Role, decode_refusal, decode_welcome
 from ..protocol.stream import Connection
 from ..protocol.tls import trust_of
 from . import confinement
+from .api_keys import source_of
 from .diagnosis import why_not_connected, why_not_greeted
 from .dns import addresses_of
 from .forgotten import warn_of_forgotten_client
@@ -46,6 +47,7 @@ class AdminTransport:
     def __init__(self, address: Address, api_key: str, timeout_s: float, tls: ssl.SSLContext | None) -> None:
         self._address = address
         self._key = api_key
+        self._keys = source_of(api_key)
         self._timeout_s = timeout_s
         self._tls = trust_of(tls) if address.tls else None
         self._connection: Connection | None = None
@@ -66,8 +68,15 @@ class AdminTransport:
         """
         confinement.check(self._address, self._key)
         self._loop = asyncio.get_running_loop()
-        dial = partial(self._dial, self._loop.time() + self._timeout_s)
-        self._connection = await race(self._address.ways, dial, Connection.abort)
+        deadline, errors = self._loop.time() + self._timeout_s, []
+        for key in self._keys.candidates():
+            try:
+                self._connection = await race(self._address.ways, partial(self._dial, deadline, key), Connection.abort)
+            except (Unauthenticated, Forbidden, Throttled) as error:
+                errors.append(error)
+            else:
+                return
+        raise errors[0]
 
     async def close(self) -> None:
         """Close the connection. Requests that are still in flight raise ``OutcomeUnknown``."""
@@ -84,23 +93,25 @@ class AdminTransport:
             self._loop.call_soon_threadsafe(connection.abort)
         warn_of_forgotten_client()
 
-    async def _dial(self, deadline: float, way: tuple[str, int]) -> Connection:
+    async def _dial(self, deadline: float, key: str, way: tuple[str, int]) -> Connection:
         host, port = way
         try:
             async with asyncio.timeout_at(deadline):
-                return await race(await addresses_of(host, port), partial(self._greet, host, port), Connection.abort)
+                return await race(
+                    await addresses_of(host, port), partial(self._greet, key, host, port), Connection.abort
+                )
         except (OSError, Unavailable) as error:
             silent = "timed out; the router may be cut off from the meta group: see 'holdfast status'"
             why = silent if isinstance(error, TimeoutError) else why_not_connected(error, self._tls)
             raise Unavailable(f"{join_address(host, port)}: {why}") from None
 
-    async def _greet(self, host: str, port: int, address: str) -> Connection:
+    async def _greet(self, key: str, host: str, port: int, address: str) -> Connection:
         connection = Connection(_weakly(self._message), _weakly(self._closed))
         greeted = self._greetings[connection] = self._loop.create_future()
         try:
             await connect_protocol(lambda: connection, address, port, self._tls, host)
-            connection.send(Msg.HELLO, 0, 0, encode(Hello(PROTOCOL_VERSION, Role.CLIENT, self._key, agent="admin")))
-            await greeted
+            connection.send(Msg.HELLO, 0, 0, encode(Hello(PROTOCOL_VERSION, Role.CLIENT, key, agent="admin")))
+            self._keys.accept(key, _tenant_in(await greeted))
         except BaseException:
             greeted.cancel()
             connection.abort()
@@ -176,6 +187,13 @@ class AdminTransport:
             raise BadMessage(f"the router sent an invalid result: {error}") from None
         finally:
             del self._waiting[number]
+
+
+def _tenant_in(welcome: bytes) -> int:
+    try:
+        return decode_welcome(welcome).tenant
+    except UNREADABLE as error:
+        raise BadMessage(f"the router sent an invalid WELCOME: {error}") from None
 
 
 def _weakly(method: Callable[..., None]) -> Callable[..., None]:

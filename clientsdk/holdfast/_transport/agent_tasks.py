@@ -13,6 +13,7 @@ from typing import Final
 from holdfast._transport import steps
 from holdfast._transport.agent_stream import AgentStream, Lane, connect
 from holdfast._transport.aio import Link
+from holdfast._transport.api_keys import source_of
 from holdfast._transport.forgotten import RECHECK_S
 from holdfast._transport.steps import Suspension
 from holdfast._transport.url import Address
@@ -20,6 +21,7 @@ from holdfast._util.clock import boottime_ms, wall_ms
 from holdfast._util.process_id import PROCESS, this_process
 from holdfast.core.agent import AgentCore
 from holdfast.core.agent_hold import REFRESH_AFTER, AgentHold
+from holdfast.core.agent_keys import KeyFollower
 from holdfast.core.agent_pool import Connection, Step
 from holdfast.core.client import LOOK_MS
 from holdfast.core.lease import RENEWALS_PER_TTL
@@ -115,9 +117,12 @@ class AgentTasks:
         self._period_ends_ms = 0.0
         self.on_acquires: Callable[[], None] = lambda: None
         """A callback for the first acquire of each period."""
-        hello = Hello(PROTOCOL_VERSION, Role.PROCESS, api_key, identity=secrets.token_hex(16), agent="holdfast-python")
+        keys = source_of(api_key)
+        hello = Hello(PROTOCOL_VERSION, Role.PROCESS, keys.key, identity=secrets.token_hex(16), agent="holdfast-python")
         this_process()
         self.core = AgentCore(self, encode(hello), timeout_s * 1000, clock=boottime_ms, wall=wall_ms, process=PROCESS)
+        if keys.has_file:
+            self.core.pool.key_file = KeyFollower(keys, self.core)
         self.core.is_timer_passive = False
 
     # The interface for locks and the client.

@@ -191,8 +191,8 @@ class Connector(Dialer):
         if self.core.ready:
             return
         self.core.check_open()
-        if self._refusal is not None:
-            raise self._refusal
+        if self.core.refusal is not None:
+            self._check_keys()
         waiter = self.waiter()
         self.core.awaiting[waiter] = None
         limit_s = min(limit_s, self._timeout_s)

@@ -58,6 +58,9 @@ OVERDUE_MS: Final = 50.0
 """How overdue a timer must be before the keeper thread assumes that the listener thread is stuck, and takes over."""
 RETRY_MS: Final = 100.0
 """The pause before retrying when the system could not start a thread."""
+UNREAD_MS: Final = 20.0
+"""The idle time after which a client without a keeper reads its socket before a call. If the router has closed the
+connection, the request is then certainly unsent, and can fail with the router's reason."""
 FIRST_DIAL_S: Final = 1.0
 """The longest time that ``connected`` waits if it is the first use of a lazy client."""
 
@@ -154,6 +157,8 @@ class BlockingLink(Connector):
         if self._user == me:
             self.soon(call.go_on)
             raise OutcomeUnknown("called from __del__ during another call; it will run in the background")
+        if self._keeper is None and self._clock_ms() > self.core.now_ms + UNREAD_MS:
+            self._inbox.append(self.receive)
         nested = self._listener == me
         """Whether this call comes from a signal handler that has interrupted the listener."""
         try:

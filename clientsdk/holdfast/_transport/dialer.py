@@ -8,25 +8,17 @@ from functools import partial
 from math import inf
 from typing import Final
 
-import msgspec
-
 from holdfast._transport import confinement
+from holdfast._transport.api_keys import source_of
 from holdfast._transport.blocking_connection import BlockingConnection
 from holdfast._transport.diagnosis import why_not_connected, why_not_greeted
 from holdfast._transport.dialing import Attempt, DialPlan
+from holdfast._transport.logins import Logins, is_about_key
 from holdfast._transport.url import Address
 from holdfast.core._stalls import RESULT_MS, Probe, Stalls
 from holdfast.core.client import ClientCore
-from holdfast.core.runtime import fail
-from holdfast.errors import (
-    BadMessage,
-    Forbidden,
-    HoldfastError,
-    Throttled,
-    Unauthenticated,
-    Unavailable,
-    VersionMismatch,
-)
+from holdfast.core.key_source import KEY_POLL_MS
+from holdfast.errors import BadMessage, HoldfastError, Throttled, Unauthenticated, Unavailable
 from holdfast.protocol.frames import UNREADABLE, encode
 from holdfast.protocol.limits import PROTOCOL_VERSION
 from holdfast.protocol.messages import Hello, Msg, Role, Welcome, decode_refusal, decode_welcome
@@ -37,6 +29,9 @@ RETRY_REFUSED_S: Final = 10.0
 
 The key may become valid later. But if the client retried often, routers would throttle other clients at its address.
 """
+CALL_GRACE_S: Final = 2.0
+WAIT_GRACE_S: Final = 10.0
+"""How long queued acquires and watches wait for a key file to get a valid key. Other calls wait ``CALL_GRACE_S``."""
 RETURN_S: Final = 5.0
 """The average interval between attempts to return to a preferred router."""
 URGENT_MS: Final = 7000.0
@@ -62,11 +57,12 @@ class Dialer:
         self._check_confinement = partial(confinement.check, address, api_key)
         self._plan = DialPlan(address, core.rng)
         self._stalls = core.stalls = Stalls(self._wake_dialer)
-        self._hello = Hello(PROTOCOL_VERSION, Role.CLIENT, key=api_key, agent="holdfast-python")
+        self._logins = Logins(source_of(api_key), RETRY_REFUSED_S)
         # This text is reported if the caller's timeout expires during the first connection attempt.
         core.trouble = "{}:{}: {}".format(*self._plan.hosts[0], why_not_connected(TimeoutError(), self._tls))
-        self._refusal: HoldfastError | None = None
-        """The error with which the service rejected the API key, if it did."""
+        self._refused_since_s = inf
+        """The time since which the client has had no key that the service accepts."""
+        self._reported_refusal: HoldfastError | None = None
         self._spread_until_s = -inf
         self._is_return_scheduled = False
         self._last_router: tuple[Attempt, str] | None = None
@@ -99,11 +95,18 @@ class Dialer:
         for attempt in [attempt for attempt in plan.attempts if attempt.deadline_s <= now_s]:
             self._attempt_failed(attempt, TimeoutError())
         if self._next_attempt_s() <= now_s:
-            self._launch(plan.begin(now_s))
+            key = self._logins.next_key(now_s)
+            if key is None and not self.core.connected:
+                return self._await_key(now_s)
+            self._launch_with(plan.begin(now_s), key)
         due_s = self._next_attempt_s()
         if due_s == inf:
             plan.settle()
         return max(min([due_s, *(attempt.deadline_s for attempt in plan.attempts)]) - now_s, 0.001)
+
+    def _launch_with(self, attempt: Attempt, key: str | None) -> None:
+        attempt.key = key or self._logins.keys.key
+        self._launch(attempt)
 
     def _next_attempt_s(self) -> float:
         core = self.core
@@ -122,23 +125,16 @@ class Dialer:
     def _attempt_failed(self, attempt: Attempt, error: Exception) -> None:
         if attempt not in self._plan.attempts:
             return
-        pause_s = min(error.retry_after_ms / 1000, RETRY_REFUSED_S) if isinstance(error, Throttled) else 0.0
         if not self.core.connected and attempt.welcome is None:
             self._end_spread()
-            if isinstance(error, Unauthenticated | Forbidden | VersionMismatch):
-                self._refused_for_good(error)
-                pause_s = RETRY_REFUSED_S
-            else:
-                self.core.trouble = "{}:{}: {}".format(*attempt.host, why_not_connected(error, self._tls))
-        self._plan.failed(attempt, self.core.clock() / 1000, pause_s)
+            self.core.trouble = "{}:{}: {}".format(*attempt.host, why_not_connected(error, self._tls))
+        if isinstance(error, HoldfastError) and is_about_key(error):
+            self._plan.cancel(attempt)  # The pause applies to the key, so that another key can be tried at once.
+            self._key_rejected(attempt.key, error)
+        else:
+            pause_s = min(error.retry_after_ms / 1000, RETRY_REFUSED_S) if isinstance(error, Throttled) else 0.0
+            self._plan.failed(attempt, self.core.clock() / 1000, pause_s)
         self._wake_dialer()
-
-    def _refused_for_good(self, error: HoldfastError) -> None:
-        self.core.trouble = str(error)
-        self._refusal = error
-        self.log(logging.ERROR, "the service refuses this client: %s", error)
-        for waiter in self.core.awaiting:
-            fail(waiter, error)
 
     def _schedule_return(self) -> None:
         if not self._is_return_scheduled and self._plan.preferred():
@@ -148,14 +144,53 @@ class Dialer:
     def _try_return(self) -> None:
         self._is_return_scheduled = False
         if self._plan.preferred() and not self.core.closing:
-            self._launch(self._plan.begin_return(self.core.clock() / 1000))
+            now_s = self.core.clock() / 1000
+            self._launch_with(self._plan.begin_return(now_s), self._logins.next_key(now_s))
             self._wake_dialer()
             self._schedule_return()
+
+    # Rejected API keys.
+
+    def _key_rejected(self, key: str, error: HoldfastError) -> None:
+        if key != self._logins.keys.key:
+            self.log(logging.WARNING, "cannot use the new key in the key file: %s", error)
+        self._logins.rejected(key, error, self.core.clock() / 1000)
+
+    def _await_key(self, now_s: float) -> float:
+        """Fail the pending calls, because no key is accepted. Return the seconds until the keys are checked again."""
+        core, logins = self.core, self._logins
+        self._cancel_attempts()
+        core.on_work = self._check_keys
+        error = logins.error
+        if isinstance(error, Throttled | Unauthenticated) and isinstance(core.key_error, Unauthenticated):
+            error = core.key_error  # It says that the key was revoked, which a later handshake does not.
+        if not isinstance(error, Throttled):
+            core.refusal, core.trouble = error, str(error)
+            self._refused_since_s = min(self._refused_since_s, now_s)
+            waited_s = now_s - self._refused_since_s if core.ready and logins.expects_new_key else inf
+            if waited_s >= CALL_GRACE_S:
+                self._refused_for_good(error)
+            if waited_s >= WAIT_GRACE_S:
+                core.fail_waits(error)
+        return max(min(logins.retry_s - now_s, KEY_POLL_MS / 1000 if logins.expects_new_key else inf), 0.001)
+
+    def _refused_for_good(self, error: HoldfastError) -> None:
+        if error is not self._reported_refusal:
+            self._reported_refusal = error
+            self.log(logging.ERROR, "the service refuses this client: %s", error)
+        self.core.fail_calls(error)
+
+    def _check_keys(self) -> None:
+        """Connect for a new call if a key may be valid now, and otherwise fail the call."""
+        self._logins.retry_if_suspended(self.core.clock() / 1000)
+        self._wake_dialer()
 
     # The handshake and the probe.
 
     def _hello_for(self, attempt: Attempt) -> bytes:
-        return encode(msgspec.structs.replace(self._hello, process=self.core.process, turn=attempt.turn))
+        hello = Hello(PROTOCOL_VERSION, Role.CLIENT, attempt.key, agent="holdfast-python", turn=attempt.turn)
+        hello.process = self.core.process
+        return encode(hello)
 
     def _not_greeted(self, why: str) -> Unavailable:
         """Return the error for a connection that closed before the router sent anything."""
@@ -188,6 +223,7 @@ class Dialer:
         if kind != Msg.WELCOME:
             return False
         core, welcome = self.core, decode_welcome(body)
+        self._logins.accepted(attempt.key, welcome.tenant)
         attempt.welcome = welcome
         if not core.connected:
             return True
@@ -248,7 +284,7 @@ class Dialer:
         self.core.local_refusals.is_accepted = welcome.counts_refusals
         self.core.start(welcome.tenant, welcome.signing_key, welcome.role, welcome.prefix)
         self.core.local_refusals.report(self.core)
-        self._refusal = None
+        self._refused_since_s = inf
         self.log(logging.INFO, "connected to %s", peer)
         self._tell_listeners(connected=True)
 

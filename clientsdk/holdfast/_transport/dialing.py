@@ -50,6 +50,8 @@ class Attempt:
     """Whether this is an attempt to return to a preferred router."""
     cancel: Callable[[], object] = lambda: None
     """The transport's function that ends the attempt and closes its connection."""
+    key: str = field(default="", repr=False)
+    """The API key to send."""
     agent_rank: int = 0
     """The position of the router in the agent's URL, if this is a tunnel and that order is fixed."""
     welcome: Welcome | None = None

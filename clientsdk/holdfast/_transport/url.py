@@ -12,13 +12,14 @@ from dataclasses import dataclass
 from typing import Final
 from urllib.parse import unquote
 
+from holdfast._transport.api_keys import FileKey, follow_file
 from holdfast._transport.discovery import Credentials, clusters_here
 from holdfast._util.arguments import warn
 from holdfast.errors import InvalidArgument
 from holdfast.protocol.addresses import SET_BY_KUBERNETES, typed_address
 from holdfast.protocol.keys import split_key, typed_key
 from holdfast.protocol.redact import has_key, quoted
-from holdfast.protocol.typed import cleaned, file_text, typed_path, variable
+from holdfast.protocol.typed import cleaned, typed_path, variable
 
 PORT_DEFAULT: Final = 8420
 SOCKET_PATH_BYTES_MAX: Final = 107
@@ -26,8 +27,6 @@ SOCKET_PATH_BYTES_MAX: Final = 107
 KEY: Final = "HOLDFAST_API_KEY"
 KEY_FILE: Final = "HOLDFAST_API_KEY_FILE"
 HELD_BY: Final = "HOLDFAST_HELD_BY"
-KEY_FILE_BYTES_MAX: Final = 4096
-"""The maximum number of bytes read from a key file. A key has about 60 characters."""
 VARIABLES: Final = frozenset(
     {
         *("HOLDFAST_URL", KEY, KEY_FILE, "HOLDFAST_CA", "HOLDFAST_OPERATOR_KEY", "HOLDFAST_HTTP_URL", "HOLDFAST_GRPC"),
@@ -192,6 +191,8 @@ def _host(part: str, url: str) -> tuple[str, int]:
 def key_of(api_key: str | None) -> str:
     """Return ``api_key``, or the key from the environment if it is None. Raise :class:`InvalidArgument` if there is no
     key."""
+    if isinstance(api_key, FileKey):
+        return api_key
     key = typed_key(api_key, "api_key") if api_key is not None else key_of_environment()
     if not key:
         raise InvalidArgument(f"no API key: pass api_key, or set {KEY} or {KEY_FILE}")
@@ -205,21 +206,4 @@ def key_of_environment() -> str:
         return key
     if has_key(file) and not os.path.lexists(file):
         raise InvalidArgument(f"{KEY_FILE} must be a file path, got an API key: set {KEY} instead")
-    return key_of_file(file, KEY_FILE)
-
-
-def key_of_file(file: str, source: str) -> str:
-    """Read an API key from a file. ``source`` is the setting that named the file, and appears in error messages."""
-    try:
-        path = typed_path(file)
-    except ValueError as error:
-        raise InvalidArgument(f"{source} {error}") from None
-    try:
-        with path.open("rb") as opened:
-            data = opened.read(KEY_FILE_BYTES_MAX)
-    except OSError as error:
-        raise InvalidArgument(f"{source} names {file}, which cannot be read: {error}") from None
-    key = typed_key(file_text(data, "replace"), f"{file}, named by {source},")
-    if not key:
-        raise InvalidArgument(f"{source} names {file}, which is empty")
-    return key
+    return follow_file(file, KEY_FILE)

@@ -6,6 +6,7 @@ This module does no I/O. It takes messages, process exits and time as input, and
 from __future__ import annotations
 
 from collections.abc import Callable, Hashable, Sequence
+from copy import copy
 from functools import partial
 from itertools import chain
 from math import inf
@@ -41,6 +42,7 @@ from holdfast.protocol.agent import (
     decode_claim,
     decode_get,
     decode_hand_over,
+    decode_key,
     decode_listen,
     decode_look,
     decode_release,
@@ -170,6 +172,8 @@ class Process(Holder):
         self.is_replaced = False
         self.predecessors: list[Process] = []
         """The earlier clients with the same process id that still held locks when this client connected."""
+        self._revocation: HoldfastError | None = None
+        """The reason why the process has no valid API key, if it has none."""
         self._reconnects = False
         self._hears_throttling = False
         self._throttled_ms = -inf
@@ -187,6 +191,7 @@ class Process(Holder):
             AgentMsg.CLAIM: self._reclaim,
             AgentMsg.GET: self._get,
             AgentMsg.HAND_OVER: self._hand_over,
+            AgentMsg.KEY: self._replace_key,
         }
 
     # Connections.
@@ -199,9 +204,29 @@ class Process(Holder):
     def _renew_for(self, duration_ms: float) -> None:
         """Renew the locks of the process for ``duration_ms`` from now, and then let them expire."""
         now_ms = self.upstream.core.clock()
-        self.deserted_ms = now_ms + duration_ms
+        self.deserted_ms = now_ms + (duration_ms if self._revocation is None else 0.0)
         for lock in self.held.values():
             lock.heed_silence(now_ms)
+
+    def set_revocation(self, error: HoldfastError | None) -> None:
+        """Stop renewing the locks because the process has no valid API key, or with None resume renewing them."""
+        if error is not self._revocation:
+            self._revocation = error
+            self._renew_for(inf if self.outlets and not self.is_replaced else 0.0)
+
+    def fail_waits(self, error: HoldfastError) -> None:
+        """Cancel the pending acquires, and respond to them with ``error``."""
+        while self.asked:
+            _, lock = self.asked.popitem()
+            failure, options = copy(error), lock.hold.options
+            failure.definite = options is None or not options.steal
+            lock.cancel()
+            lock.reply.set_exception(failure)
+
+    def _check_key(self) -> None:
+        """Raise an error if the process would use another process's key to extend a lease."""
+        if self._revocation is not None:
+            raise copy(self._revocation)
 
     def disconnected(self, outlet: Outlet, *, unread: bool = False) -> None:
         """Handle a closed connection, and cancel the acquires that were waiting on it. The process may still be alive.
@@ -432,14 +457,19 @@ class Process(Holder):
         if asked.ttl_ms:
             _check_range("ttl_ms", asked.ttl_ms, TTL_MS_MIN, TTL_MS_MAX)
         lock = self._held(asked)
-        if asked.traced and (asked.renew or asked.ttl_ms):
-            self._trace("renew", asked.name, asked.traced, reply)
+        if asked.renew or asked.ttl_ms:
+            self._check_key()
+            if asked.traced:
+                self._trace("renew", asked.name, asked.traced, reply)
         lock.look(reply, renew=asked.renew, ttl_ms=asked.ttl_ms)
 
     def _get(self, reply: Reply, body: bytes) -> None:
         name = decode_get(body)
         check_name(name)
         get(name, reply)
+
+    def _replace_key(self, reply: Reply, body: bytes) -> None:
+        self._agent.on_new_key(self, decode_key(body), reply)
 
     def _hand_over(self, reply: Reply, body: bytes) -> None:
         asked = decode_hand_over(body)
@@ -505,6 +535,7 @@ class Process(Holder):
         known = self.held.get(key)
         if known is not None or claim.passive or claim.instance == self._agent.instance or key in self.upstream.adopted:
             return known
+        self._check_key()
         lock = self.held[key] = AdoptedLock(self, self.upstream, claimed)
         self.upstream.adopted.add(key)
         return lock
@@ -518,6 +549,7 @@ class Agent:
         self.processes: dict[Hashable, Process] = {}
         self.tracer: Tracer | None = None
         self.on_forgotten: Callable[[Process], None] = lambda process: None
+        self.on_new_key: Callable[[Process, str, Reply], None] = _refuse_key
         self.attend_of: Callable[[Outlet], Attend | None] = lambda outlet: None
         """Returns the function that ends the quiet grants of a connection, or None if it must not get any now."""
 
@@ -592,6 +624,10 @@ def _check_options(options: Options) -> None:
 def _check_range(what: str, value: int, least: int, most: int) -> None:
     if not least <= value <= most:
         raise InvalidArgument(f"{what} must be between {least} and {most}, got {value}")
+
+
+def _refuse_key(process: Process, key: str, reply: Reply) -> None:
+    raise BadMessage("this agent cannot change the API key of a process")
 
 
 def _cancellation() -> Rejected:

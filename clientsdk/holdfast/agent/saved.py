@@ -84,6 +84,7 @@ class SavedCaller(Struct, array_like=True):
     """Whether the process takes its key from a key file. None if the state is from 0.4.0, which did not record it."""
     memory: int | None = None
     """The descriptor from :func:`holdfast.agent.callers.memory_of`."""
+    sends_new_keys: bool = False
 
 
 class SavedKey(Struct, array_like=True):

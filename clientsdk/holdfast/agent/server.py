@@ -11,20 +11,24 @@ import socket
 import time
 from collections import Counter
 from collections.abc import Hashable, Mapping
+from copy import copy
 from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Any, Final, cast
 
 import msgspec
 
+from holdfast._transport.api_keys import key_of_file
 from holdfast._transport.dialing import RETRY_S_MAX
-from holdfast._transport.url import Address, key_of_file
+from holdfast._transport.url import Address
 from holdfast._util.clock import boottime_ms
 from holdfast.core.agent_refusals import lock_refusal_of
+from holdfast.core.key_source import OTHER_TENANT
 from holdfast.errors import (
     BadMessage,
     Forbidden,
     HoldfastError,
+    InvalidArgument,
     Overloaded,
     Throttled,
     TooLarge,
@@ -48,8 +52,9 @@ from holdfast.servers.connections import HELLO_TIMEOUT_S, Acceptor, AddressLimit
 from .callers import Caller, CallerEnded, caller_of, is_memory_gone, memory_of, pidfd_of
 from .connection import REQUEST_BYTES_MAX, ProcessConnection
 from .core import SWEEP_MS, Agent, Process
-from .key_client import DEFAULTS, Outlet, Settings
+from .key_client import DEFAULTS, Outlet, Reply, Settings
 from .quiet import Attend
+from .revocations import apply_revocations
 from .saved import SavedAgent, SavedCaller, SavedConnection
 from .tunnel import End, Routers
 from .upstream import KeyLink
@@ -82,6 +87,12 @@ class Known:
     uses_key_file: bool
     memory: int | None
     """The descriptor that shows whether the process has replaced its program."""
+    sends_new_keys: bool = False
+    """Whether the process has a key file of its own. With ``uses_key_file``, the agent reads one for it."""
+
+    @property
+    def may_change_key(self) -> bool:
+        return self.uses_key_file or self.sends_new_keys
 
 
 class AgentServer:
@@ -99,6 +110,10 @@ class AgentServer:
         self.trust = trust_of(tls) if address.tls else None
         """The CAs by which routers are verified, or None without TLS."""
         self._key_files = key_files
+        self._tunnel_keys: dict[int, str] = {}
+        """The last key from each user's key file that a router accepted for a tunnel."""
+        self._accepted_keys: dict[str, None] = {}
+        """The last ``KEYS_MAX`` keys that the service accepted."""
         self._loop = asyncio.get_running_loop()
         self._acceptor = Acceptor(partial(Door, self), tls=None, on_failed=lambda address, why: None)
         self._limit = AddressLimit(CONNECTIONS_MAX, CONNECTIONS_PER_ADDRESS_MAX)
@@ -119,6 +134,7 @@ class AgentServer:
         self.is_paused = False
         self.agent = Agent(secrets.token_hex(8))
         self.agent.on_forgotten = self._forgotten
+        self.agent.on_new_key = lambda process, key, reply: self._spawn(self._replace_key(process, key, reply))
         self.agent.attend_of = self._attend_of
 
     def serve(self, listening: list[socket.socket]) -> None:
@@ -136,8 +152,7 @@ class AgentServer:
             if process.held or process.asked:
                 self.notice_exec(process)
         self.agent.sweep()
-        if self._key_files and not self.is_paused:
-            self._follow_key_files()
+        self._check_keys()
 
     # Quiet grants.
 
@@ -207,7 +222,7 @@ class AgentServer:
             callers.append(
                 SavedCaller(
                     keys.index(known.key), identity, known.caller.pid, known.caller.uid, known.pidfd, connections,
-                    process.save(upstreams), known.uses_key_file, known.memory,
+                    process.save(upstreams), known.uses_key_file, known.memory, known.sends_new_keys,
                 )
             )  # fmt: skip
         return SavedAgent(self.agent.instance, saved, callers)
@@ -215,7 +230,7 @@ class AgentServer:
     async def resume(self, saved: SavedAgent) -> None:
         """Restore the state of the previous run. Call this before :meth:`serve`."""
         self.agent.instance = saved.instance
-        links = [KeyLink(self._address, key.key, self.trust, self._settings) for key in saved.keys]
+        links = [self._new_link(key.key) for key in saved.keys]
         connections = [
             [await self._resumed(each, caller, links[caller.key]) for each in caller.connections]
             for caller in saved.callers
@@ -231,7 +246,8 @@ class AgentServer:
             if uses_key_file is None:
                 uses_key_file = key == self._keys_in_files({caller.uid}).get(caller.uid)
             memory = caller.memory if caller.memory is not None else memory_of(caller.pidfd)
-            process = self._new_process(caller.identity, link, Known(who, key, caller.pidfd, uses_key_file, memory))
+            record = Known(who, key, caller.pidfd, uses_key_file, memory, caller.sends_new_keys)
+            process = self._new_process(caller.identity, link, record)
             process.resume(caller.process, [*theirs], [each.upstream for each in links])
             for connection in theirs:
                 connection.process = process
@@ -307,13 +323,8 @@ class AgentServer:
         if hello.version != PROTOCOL_VERSION:
             raise VersionMismatch(f"the protocol version must be {PROTOCOL_VERSION}, got {hello.version}")
         door.uses_key_file = not hello.key
-        hello.key = hello.key or self._present_key(door.caller, hello.identity) or self._key_of(door.caller.uid)
-        link = self._links.get(hello.key)
-        is_good = link is not None and link.welcome is not None and link.refusal is None
-        wait_s = 0.0 if is_good else self._failed_logins.wait_s(f"uid {door.caller.uid}")
-        if wait_s:
-            text = "this user has sent too many wrong API keys"
-            raise Throttled(text, int(wait_s * 1000) + 1, "failed_logins", WRONG_KEYS_BURST)
+        hello.key = hello.key or self._present_key(door.caller, hello.identity) or self._key_for(door.caller.uid, hello)
+        self._admit_login(door.caller, hello.key)
         if hello.role == Role.CLIENT:
             self._spawn(self._tunnel(door, hello, body))
         elif hello.role == Role.PROCESS:
@@ -330,13 +341,46 @@ class AgentServer:
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
 
+    # Failed logins.
+
+    def _admit_login(self, caller: Caller, key: str) -> None:
+        """Raise :class:`Throttled` if the key has never been valid, and the user has sent too many wrong ones."""
+        link = self._links.get(key)
+        is_genuine = key in self._accepted_keys or (link is not None and link.welcome is not None)
+        if not is_genuine and (wait_s := self._failed_logins.wait_s(f"uid {caller.uid}")):
+            text = "this user has sent too many wrong API keys"
+            raise Throttled(text, int(wait_s * 1000) + 1, "failed_logins", WRONG_KEYS_BURST)
+
+    def _login_succeeded(self, key: str) -> None:
+        self._accepted_keys.pop(key, None)
+        self._accepted_keys[key] = None
+        if len(self._accepted_keys) > KEYS_MAX:
+            del self._accepted_keys[next(iter(self._accepted_keys))]
+
+    def _login_failed(self, caller: Caller, key: str) -> None:
+        """Count a wrong key. A revoked key does not count, because its clients would lock out its replacement."""
+        if key not in self._accepted_keys:
+            self._failed_logins.failed(f"uid {caller.uid}")
+
     # Key files.
+
+    def _key_for(self, uid: int, hello: Hello) -> str:
+        """Return the key for a HELLO without one. A tunnel's client may hold locks, so it outlasts an unusable file."""
+        try:
+            return self._key_of(uid)
+        except InvalidArgument:
+            if hello.role != Role.CLIENT or uid not in self._tunnel_keys:
+                raise
+            return self._tunnel_keys[uid]
 
     def _key_of(self, uid: int) -> str:
         file = self._key_files.get(uid)
         if file is None:
             raise Unauthenticated(f"no API key: set HOLDFAST_API_KEY, or start the agent with --key-file {uid}:FILE")
-        return key_of_file(file, f"--key-file {uid}")
+        key = key_of_file(file, f"--key-file {uid}")
+        if split_key(key) is None:
+            raise InvalidArgument(f"--key-file {uid} names {file}, which contains only a part of a key")
+        return key
 
     def _present_key(self, caller: Caller, identity: str) -> str | None:
         """Return a valid API key that a known process already uses: its current key, or one under which it holds locks.
@@ -362,6 +406,35 @@ class AgentServer:
                 keys[uid] = self._key_of(uid)
         return keys
 
+    def _check_keys(self) -> None:
+        if self._key_files and not self.is_paused:
+            self._follow_key_files()
+        apply_revocations(self._links.values(), [*self._known], lambda process: self._known[process].may_change_key)
+
+    async def _replace_key(self, process: Process, key: str, reply: Reply) -> None:
+        """Handle KEY: switch the process to the key once the service has accepted it for the same tenant."""
+        known, is_new = self._known.get(process), key not in self._links
+        if known is None:
+            return
+        try:
+            if not known.sends_new_keys or split_key(key) is None:
+                raise InvalidArgument("KEY must contain an API key, and follow a HELLO with key_file_tenant")
+            if is_new:
+                self._admit_login(known.caller, key)
+            link = self._link(key)
+            self._expect_use(key)
+            await link.ready()
+            _check_link(link, reply.upstream.core.tenant)
+        except HoldfastError as error:
+            if is_new and isinstance(error, Unauthenticated):
+                self._login_failed(known.caller, key)
+            reply.set_exception(error)
+            return
+        self._login_succeeded(key)
+        if process in self._known:
+            self._change_key(process, key)
+            reply.done_here()
+
     def _follow_key_files(self) -> None:
         """Switch connected processes to the API key that is now in their key file, once the service has accepted that
         key."""
@@ -374,16 +447,18 @@ class AgentServer:
             link = self._link(key)
             link.start()
             self._expect_use(key)
-            if link.core.ready and link.tenant == self._links[known.key].tenant:
+            if link.core.ready and link.keys.revocation is None and link.tenant == self._links[known.key].tenant:
                 self._change_key(process, key)
 
     def _change_key(self, process: Process, key: str) -> None:
-        """Use this key for the process's new requests. Its existing locks stay with the key that acquired them."""
+        """Use this key for the process's new requests. Its existing locks stay with the link that acquired them."""
         known, link = self._known[process], self._links[key]
         if key == known.key:
             return
         self._known[process] = replace(known, key=key)
+        self._links[known.key].keys.successor, link.keys.has_file = key, True
         process.upstream = link.upstream
+        process.set_revocation(link.keys.revocation)
         for connection in cast(list[ProcessConnection], [*process.outlets]):
             connection.link = link
             connection.replay_buffered()
@@ -397,11 +472,11 @@ class AgentServer:
             try:
                 await link.ready()
             except (Unauthenticated, Forbidden):
-                self._failed_logins.failed(f"uid {door.caller.uid}")
+                self._login_failed(door.caller, hello.key)
                 self._close_unused(hello.key)  # Otherwise the link would keep retrying the rejected key.
                 raise
-            if link.refusal is not None:
-                raise link.refusal
+            _check_link(link, hello.key_file_tenant)
+            self._login_succeeded(hello.key)
             if door.is_gone or self.is_closing:
                 self._expect_use(hello.key)
                 return
@@ -435,8 +510,13 @@ class AgentServer:
         if found is None:
             if len(self._links) >= KEYS_MAX:
                 raise Overloaded(f"too many API keys are in use on this machine (limit: {KEYS_MAX})", 1000)
-            found = self._links[key] = KeyLink(self._address, key, self.trust, self._settings)
+            found = self._links[key] = self._new_link(key)
         return found
+
+    def _new_link(self, key: str) -> KeyLink:
+        link = KeyLink(self._address, key, self.trust, self._settings)
+        link.on_revoked = self._check_keys
+        return link
 
     def _expect_use(self, key: str) -> None:
         """Restart the timer that closes the key's router connection if no process is using it."""
@@ -464,27 +544,29 @@ class AgentServer:
 
     def _process(self, door: Door, hello: Hello, link: KeyLink) -> Process:
         """Find or create the process of a connection. Raise :class:`CallerEnded` if it has already exited."""
-        caller = door.caller
+        caller, sends_new_keys = door.caller, hello.key_file_tenant is not None
         for scope in (hello.key, link.tenant):
             process = self.agent.processes.get((caller.pid, hello.identity, scope))
-            if process is not None and (door.uses_key_file or process.upstream is link.upstream):
+            if process is not None and (door.uses_key_file or sends_new_keys or process.upstream is link.upstream):
                 known = self._known[process]
                 if known.memory is not None and is_memory_gone(known.memory):
                     # Either the new program has the same identity, or the old one connected just before its exec.
                     os.close(known.memory)
                     known, process.hides_exec = replace(known, memory=None), True
                 self._known[process] = replace(known, caller=caller)  # Its user id may have changed.
-                if not process.uses(link.upstream):
+                # A HELLO with the previous key may have been overtaken by KEY, and must not undo that change.
+                if not process.uses(link.upstream) and (door.uses_key_file or process.upstream.refusal is not None):
                     self._change_key(process, hello.key)
                 return process
         pidfd = pidfd_of(door.socket, caller, door.accepted_ms)
-        known = Known(caller, hello.key, pidfd, door.uses_key_file, memory_of(pidfd))
+        known = Known(caller, hello.key, pidfd, door.uses_key_file, memory_of(pidfd), sends_new_keys)
         return self._new_process(hello.identity, link, known)
 
     def _new_process(self, identity: str, link: KeyLink, known: Known) -> Process:
         # Include the pid, because a child forked by C code has its parent's identity. For a key file use the tenant,
         # because the key may be replaced by another key of the same tenant.
-        scope = link.tenant if known.uses_key_file else known.key
+        scope = link.tenant if known.may_change_key else known.key
+        link.keys.has_file |= known.may_change_key
         process = self.agent.process(
             (known.caller.pid, identity, scope), link.upstream, end_is_seen=known.pidfd is not None
         )
@@ -536,7 +618,7 @@ class AgentServer:
 
         if door.is_gone:
             return
-        near, far = End(on_closed), End(lambda: None, partial(self._count_failed_login, door.caller))
+        near, far = End(on_closed), End(lambda: None, partial(self._note_tunnel_login, door, hello.key))
         near.other, far.other = far, near
         # A router with too many connections sends its refusal at once, so the near end must be ready first.
         door.transport.pause_reading()
@@ -555,12 +637,16 @@ class AgentServer:
         far.write(pack(Msg.HELLO, 0, door.first_request, encode(fields)) + door.after_first)
         near.transport.resume_reading()
 
-    def _count_failed_login(self, caller: Caller, first: bytes) -> None:
-        """Count a failed login for the caller if the router's first message in a tunnel rejects the API key."""
+    def _note_tunnel_login(self, door: Door, key: str, first: bytes) -> None:
+        """Record whether the router's first message in a tunnel accepts or rejects the API key."""
         with contextlib.suppress(HoldfastError, *UNREADABLE):
             for kind, _, _, body in Splitter().feed(first):
                 if kind == Msg.REFUSED and decode_refusal(body or b"").code in (Code.UNAUTHENTICATED, Code.FORBIDDEN):
-                    self._failed_logins.failed(f"uid {caller.uid}")
+                    self._login_failed(door.caller, key)
+                elif kind == Msg.WELCOME:
+                    self._login_succeeded(key)
+                    if door.uses_key_file:
+                        self._tunnel_keys[door.caller.uid] = key
                 return
 
     # Status.
@@ -609,6 +695,14 @@ class AgentServer:
                 for process in processes[:PROCESSES_SHOWN_MAX]
             ],
         }
+
+
+def _check_link(link: KeyLink, tenant: int | None) -> None:
+    """Raise an error if the link's key is rejected, or belongs to another tenant than the process requires."""
+    if link.refusal is not None:
+        raise copy(link.refusal)
+    if tenant and tenant != link.tenant:
+        raise Forbidden(OTHER_TENANT)
 
 
 class Door(asyncio.Protocol):

@@ -17,8 +17,9 @@ from typing import TYPE_CHECKING, Annotated, Any
 import msgspec
 import typer
 
+from holdfast._transport.api_keys import key_of_file
 from holdfast._transport.discovery import clusters_here
-from holdfast._transport.url import Address, key_of_file, parse_url
+from holdfast._transport.url import Address, parse_url
 from holdfast.errors import HoldfastError, InvalidArgument, Unavailable
 from holdfast.protocol.agent import decode_lock_refusal
 from holdfast.protocol.frames import UNREADABLE

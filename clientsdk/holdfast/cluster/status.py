@@ -11,6 +11,7 @@ from queue import Empty, SimpleQueue
 
 import msgspec
 
+from holdfast._transport.api_keys import source_of
 from holdfast._transport.diagnosis import why_not_connected, why_not_greeted
 from holdfast._transport.dialing import STAGGER_S_MAX
 from holdfast._transport.url import Address
@@ -76,7 +77,7 @@ def _fetch(host: str, port: int, api_key: str, timeout_s: float, tls: Trust | No
             stream: socket.socket = stack.enter_context(open_socket(host, port, timeout_s))
             if tls is not None and port:
                 stream = stack.enter_context(tls.context.wrap_socket(stream, server_hostname=host))
-            hello = encode(Hello(PROTOCOL_VERSION, Role.CLIENT, api_key))
+            hello = encode(Hello(PROTOCOL_VERSION, Role.CLIENT, source_of(api_key).candidates()[0]))
             try:
                 stream.sendall(pack(Msg.HELLO, 0, 0, hello) + pack(Msg.STATUS, 0, 1, b""))
                 return _answer(stream, deadline)

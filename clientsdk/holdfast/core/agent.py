@@ -310,6 +310,9 @@ class AgentCore:
                 try:
                     connection = self._listening = await self.pool.connect(self.clock() + self.timeout_ms)
                 except (Unauthenticated, Forbidden) as error:
+                    if self.pool.key_file is not None and self.pool.instance:
+                        await self.pause(REPEAT_MS)  # The file may get a new key.
+                        continue
                     # Do not retry: after several wrong keys the agent also delays this user's other programs.
                     self.transport.cannot_listen(error, is_final=True)
                     return
@@ -404,7 +407,7 @@ class AgentCore:
                     if isinstance(answer, NotHeard):
                         pause_ms = 0.0
                     elif isinstance(answer, Unauthenticated | Forbidden):
-                        pause_ms = REFUSED_MS
+                        pause_ms = REFUSED_MS if self.pool.key_file is None else REPEAT_MS
                     return
                 if not claim.answered(answer):
                     again_ms = now_ms + RETRY_MS_MAX

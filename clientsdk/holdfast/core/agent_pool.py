@@ -10,7 +10,7 @@ import contextlib
 from collections.abc import Awaitable, Callable, Coroutine
 from typing import Any, Final, Protocol
 
-from holdfast.errors import HoldfastError, OutcomeUnknown, Unavailable
+from holdfast.errors import Forbidden, HoldfastError, OutcomeUnknown, Throttled, Unauthenticated, Unavailable
 from holdfast.protocol.agent import AgentMsg, Listen, Lost, decode_acquire
 from holdfast.protocol.frames import encode
 from holdfast.protocol.messages import Msg, decode_welcome, describing
@@ -26,6 +26,8 @@ LISTEN_AGAIN_MS: Final = 250.0
 """The minimum time between two repeated requests for quiet grants, which an agent before 0.5 never accepts."""
 _LISTEN: Final = encode(Listen(hands_over=True, reconnects=True, throttling=True))
 _LISTEN_QUIETLY: Final = encode(Listen(hands_over=True, reconnects=True, quiet=True, throttling=True))
+_RETRIED: Final = (AgentMsg.ACQUIRE, AgentMsg.LOOK, AgentMsg.GET)
+"""The requests that are sent again if their key was rejected and the key file has a new one."""
 
 Step = Coroutine[Any, Any, None]
 
@@ -107,6 +109,22 @@ class Dialer(Protocol):
         """Run the step while no other exclusive step runs. Return None if it cannot start within ``limit_ms``."""
 
 
+class KeyFile(Protocol):
+    """The interface between the pool and a key file."""
+
+    changed_ms: float
+    """The time at which the agent last accepted a new key."""
+
+    def hellos(self, hello: bytes) -> dict[str, bytes]:
+        """Return a copy of ``hello`` for each key to try, in order."""
+
+    def accepted(self, key: str, tenant: int) -> None:
+        """Record the key of a successful handshake. Raise :class:`Forbidden` if it would change the tenant."""
+
+    async def update(self) -> HoldfastError | None:
+        """Read the file, and send its key to the agent if it is new."""
+
+
 class Releasing(Protocol):
     """The interface of a hold whose RELEASE is being sent to the agent."""
 
@@ -139,6 +157,7 @@ class AgentPool:
         self._dialer = dialer
         self._clock = clock
         self._hello = hello
+        self.key_file: KeyFile | None = None
         self._on_lost = on_lost
         self._reclaim = reclaim
         self.idle: list[Connection] = []
@@ -208,6 +227,10 @@ class AgentPool:
             self.close_idle()
         elif len(self.idle) > 1:
             self._close_unused()
+        if self.key_file is not None and isinstance(answer, Unauthenticated) and answer.definite and kind in _RETRIED:
+            await self.key_file.update()
+            if self.key_file.changed_ms > now_ms:
+                return await self.request(kind, body, self._clock(), until_ms - self._clock(), hold, way)
         return answer
 
     def post(self, way: Way, kind: int, body: bytes, hold: Releasing | None = None) -> bool:
@@ -294,7 +317,7 @@ class AgentPool:
         pause_ms = RETRY_MS
         while True:
             try:
-                return await self._open(until_ms)
+                return await self._log_in(until_ms)
             except OSError as error:
                 if error.errno is None:
                     raise
@@ -304,14 +327,23 @@ class AgentPool:
             await self._dialer.pause(pause_ms)
             pause_ms = min(2 * pause_ms, RETRY_MS_MAX)
 
-    async def _open(self, until_ms: float) -> Connection:
+    async def _log_in(self, until_ms: float) -> Connection:
+        *others, last = self.key_file.hellos(self._hello).items() if self.key_file else [("", self._hello)]
+        for key, hello in others:
+            with contextlib.suppress(Unauthenticated, Forbidden, Throttled):
+                return await self._open(key, hello, until_ms)
+        return await self._open(*last, until_ms)
+
+    async def _open(self, key: str, hello: bytes, until_ms: float) -> Connection:
         until_ms = max(until_ms, self._clock() + 1.0)
         connection = await self._dialer.dial(max(until_ms - self._clock(), 1.0), self._on_lost)
         try:
-            answer = await connection.exchange(Msg.HELLO, self._hello, until_ms)
+            answer = await connection.exchange(Msg.HELLO, hello, until_ms)
             if isinstance(answer, HoldfastError):
                 raise answer
             welcome = decode_welcome(answer)
+            if self.key_file is not None:
+                self.key_file.accepted(key, welcome.tenant)
             await connection.exchange(
                 AgentMsg.LISTEN, _LISTEN if connection.calm is None else _LISTEN_QUIETLY, until_ms
             )

@@ -164,6 +164,7 @@ class WriteChannel(ReadChannel):
     def _give_up(self, batch: Batch) -> None:
         """Report :class:`OutcomeUnknown` to the callers, but keep resending the batch until it gets a response."""
         batch.expired = True
-        error = OutcomeUnknown(f"no response within {self._runtime.timeout_ms / 1000:g} s: {self._runtime.trouble}")
+        within = f" within {self._runtime.timeout_ms / 1000:g} s" if self._runtime.refusal is None else ""
+        error = OutcomeUnknown(f"no response{within}: {self._runtime.trouble}")
         for caller, kind in zip(batch.callers, batch.kinds, strict=True):
             caller.failed(kind, error)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Callable
+from copy import copy
 from functools import lru_cache
 from heapq import heappop
 from math import inf
@@ -146,7 +147,8 @@ class ClientCore(Runtime):
         """Whether a message from the router was expected at the last liveness check."""
         self.stalls: Stalls | None = None
         """The groups that the router does not serve. It is None if the driver cannot move to another router."""
-        self._is_key_rejected = False
+        self.key_error: HoldfastError | None = None
+        """The reason why the router closed the last connection, if it concerns the API key."""
 
     # Routing.
 
@@ -195,7 +197,7 @@ class ClientCore(Runtime):
     @property
     def needs_connection(self) -> bool:
         """Whether a caller waits for the service, or the client must find out whether its API key is still valid."""
-        if self._is_key_rejected or self.watches or self._statuses or not self.ready:
+        if self.key_error is not None or self.watches or self._statuses or not self.ready:
             return True
         return not all(group.is_idle for group in self._active_groups())
 
@@ -205,7 +207,7 @@ class ClientCore(Runtime):
         self.tenant, self.signing_key = tenant, signing_key
         self.restrict(role, prefix)
         self._received_ms = self.now_ms = self.clock()
-        self._is_key_rejected = False
+        self.key_error = self.refusal = None
         if self.stalls is not None:
             self.stalls.connected(self.now_ms)
         self.query_tickets()
@@ -235,6 +237,28 @@ class ClientCore(Runtime):
             for caller in group.writes.callers():
                 if isinstance(caller, AbstractHold):
                     caller.limit_outage()
+
+    def fail_calls(self, error: HoldfastError) -> None:
+        """Fail the calls that wait for a connection, because the API key is rejected. Leases last until they expire."""
+        now_ms = self.now_ms = self.clock()
+        statuses, self._statuses = self._statuses, {}
+        for waiter in [*self.awaiting, *statuses.values()]:
+            fail(waiter, copy(error))
+        for group in self._active_groups():
+            for caller in group.writes.callers():
+                if isinstance(caller, AbstractHold):
+                    caller.refuse(copy(error))
+            group.writes.expire_all(now_ms)
+            group.reads.expire_all(now_ms)
+        self.wake(now_ms)
+
+    def fail_waits(self, error: HoldfastError) -> None:
+        """End the queued acquires and the watches, because the API key is rejected."""
+        for group in self._active_groups():
+            while group.tickets:
+                next(iter(group.tickets.values())).fail_wait(copy(error))
+        for watch in list(self.watches):
+            watch.end(copy(error))
 
     def release_all(self) -> None:
         """Release all locks, cancel all pending acquires, and reject new ones."""
@@ -454,7 +478,7 @@ class ClientCore(Runtime):
         if waiter is not None:
             fail(waiter, refusal.error())
         elif request == 0:
-            self._is_key_rejected = refusal.code in (Code.UNAUTHENTICATED, Code.FORBIDDEN)
+            self.key_error = refusal.error() if refusal.code in (Code.UNAUTHENTICATED, Code.FORBIDDEN) else None
             self.driver.drop(refusal.message)
 
     # Output.

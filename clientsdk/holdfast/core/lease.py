@@ -142,6 +142,10 @@ class AbstractHold(Timed):
         """Fail an acquire that was not sent or had no effect."""
         raise NotImplementedError
 
+    def fail_wait(self, error: HoldfastError) -> None:
+        """Leave the lock's queue, and fail the acquire with ``error``."""
+        raise NotImplementedError
+
     def limit_outage(self) -> None:
         """Start a local timer for the caller's wait, because the connection is down and may still be down when it
         ends."""

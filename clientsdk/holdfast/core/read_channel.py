@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Iterable, Sequence
+from copy import copy
 from math import inf
 from typing import Final
 
@@ -684,6 +685,13 @@ class ReadChannel:
         overdue = [request for request, batch in self._in_flight.items() if batch.resend_ms <= now_ms]
         self._lost([self._in_flight.pop(request) for request in overdue])
 
+    def expire_all(self, now_ms: float) -> None:
+        """Fail all operations of a disconnected client as if their deadlines had passed."""
+        self.hurry()
+        for batch in (*self.resend, *self.urgent, *self.queue, *self._parked.values()):
+            batch.deadline_ms = min(batch.deadline_ms, now_ms)
+        self.expire(now_ms)
+
     def _give_up(self, batch: Batch) -> None:
         """Fail a batch whose deadline has passed while it may still be in flight. Reads have no effect, so it is
         dropped."""
@@ -693,6 +701,8 @@ class ReadChannel:
 
     def deadline_error(self, batch: Batch) -> HoldfastError:
         """Return the error for a batch that reached its deadline and was certainly not applied."""
+        if self._runtime.refusal is not None:
+            return copy(self._runtime.refusal)
         throttle = batch.throttled or (self._throttle if self.free_ms and not batch.sent_ms else None)
         if throttle is None:
             return Unavailable(f"no response within {self._runtime.timeout_ms / 1000:g} s: {self._runtime.trouble}")

@@ -10,7 +10,7 @@ from math import inf
 from random import Random
 from typing import Any, Final, Generic, Protocol, TypeVar
 
-from holdfast.errors import ClientClosed
+from holdfast.errors import ClientClosed, HoldfastError
 from holdfast.protocol.messages import Refusal
 
 RETRY_MS_MAX: Final = 500.0
@@ -89,6 +89,8 @@ class Runtime:
         self.closed = False
         self.trouble = "not connected to a router"
         """The most recent connection problem or rejection, for use in error messages."""
+        self.refusal: HoldfastError | None = None
+        """The error with which the service has rejected the API key since the last connection, if it has."""
         self.on_retry: Callable[[str, int], None] | None = None
         """A callback that receives the reason for a retry and the number of retried operations."""
         self.on_throttled: list[Callable[[Refusal], None]] = []

@@ -64,6 +64,8 @@ class AgentMsg(enum.IntEnum):
     """Agent to process, without a request; the body is empty. The grants on this connection are no longer quiet."""
     THROTTLED = 47
     """Agent to process, without a request: the :class:`LockRefusal` with which the service is delaying requests."""
+    KEY = 49
+    """Process to agent: the API key that has replaced the one in its key file. The response is DONE or REFUSED."""
 
 
 class Acquire(Struct, array_like=True, gc=False):
@@ -213,5 +215,6 @@ decode_lost = decoder(Lost)
 decode_claim = decoder(Claim)
 decode_claimed = decoder(list[Claimed])
 decode_get = decoder(str)
+decode_key = decoder(str)
 decode_seen = decoder(LockView)
 decode_lock_refusal = decoder(LockRefusal)

@@ -156,6 +156,8 @@ class Hello(Struct, array_like=True):
     """The version of the meta record that the sending router has. The node sends META only if its own is newer."""
     turn: int = 0
     """The number of connections that the client has just tried. An agent leads each turn to another router."""
+    key_file_tenant: int | None = None
+    """The tenant that a process with a key file requires of its agent, 0 for any, or None without a key file."""
 
     def __repr__(self) -> str:
         return redacted(self, "key")

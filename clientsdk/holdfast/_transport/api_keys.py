@@ -1,0 +1,66 @@
+"""Reads API keys from files, and follows a file whose key is replaced while a client runs."""
+
+from __future__ import annotations
+
+import contextlib
+from functools import partial
+from pathlib import Path
+from typing import Final
+
+from holdfast._util.fork import delaying_forks
+from holdfast.core.key_source import KeySource
+from holdfast.errors import InvalidArgument
+from holdfast.protocol.keys import split_key, typed_key
+from holdfast.protocol.typed import file_text, typed_path
+
+KEY_FILE_BYTES_MAX: Final = 4096
+"""The maximum number of bytes read from a key file. A key has about 60 characters."""
+
+
+class FileKey(str):
+    """A key that was read from a file. All transports that get it share its source, also in forked children."""
+
+    __slots__ = ("source",)
+    source: KeySource
+
+
+def source_of(api_key: str) -> KeySource:
+    """Return the source of the keys with which a transport connects."""
+    return api_key.source if isinstance(api_key, FileKey) else KeySource(api_key)
+
+
+def key_of_file(file: str, source: str) -> str:
+    """Read an API key from a file. ``source`` is the setting that named the file, and appears in error messages."""
+    try:
+        path = typed_path(file)
+    except ValueError as error:
+        raise InvalidArgument(f"{source} {error}") from None
+    try:
+        with path.open("rb") as opened:
+            data = opened.read(KEY_FILE_BYTES_MAX)
+    except OSError as error:
+        raise InvalidArgument(f"{source} names {file}, which cannot be read: {error}") from None
+    key = typed_key(file_text(data, "replace"), f"{file}, named by {source},")
+    if not key:
+        raise InvalidArgument(f"{source} names {file}, which is empty")
+    return key
+
+
+def follow_file(file: str, source: str) -> str:
+    """Read a key like :func:`key_of_file`. Transports that get the result read the file again when they connect."""
+    first = key_of_file(file, source)
+    # The program may change its directory later. Do not resolve links, because they may be swapped.
+    path = typed_path(file).absolute()
+    if path.is_fifo() or path.is_char_device():
+        return first  # A pipe or a terminal can be read only once.
+    key = FileKey(first)
+    key.source = KeySource(first, partial(_complete_key, path))
+    return key
+
+
+def _complete_key(path: Path) -> str:
+    """Return the key in the file, or an empty string if the file is missing or only partly written."""
+    with contextlib.suppress(InvalidArgument), delaying_forks("a read of the key file"):  # It may import a codec.
+        if split_key(key := key_of_file(str(path), "the key file")) is not None:
+            return key
+    return ""
