@@ -14,6 +14,7 @@ from holdfast._transport.blocking_connection import BlockingConnection
 from holdfast._transport.diagnosis import why_not_connected, why_not_greeted
 from holdfast._transport.dialing import Attempt, DialPlan
 from holdfast._transport.logins import Logins, is_about_key
+from holdfast._transport.opening import current_context
 from holdfast._transport.url import Address
 from holdfast.core._stalls import RESULT_MS, Probe, Stalls
 from holdfast.core.client import ClientCore
@@ -267,7 +268,8 @@ class Dialer:
             raise Unavailable(self.core.trouble)
         attempt, peer = self._last_router
         host, port = attempt.host
-        connection = BlockingConnection(peer.rpartition(":")[0] if port else host, port, host, self._context(), limit_s)
+        context = current_context(self._tls) if self._tls is not None else None
+        connection = BlockingConnection(peer.rpartition(":")[0] if port else host, port, host, context, limit_s)
         try:
             connection.send(Msg.HELLO, 0, 1, self._hello_for(attempt))
             connection.flush()
