@@ -91,7 +91,7 @@ async def types(client: holdfast.Client) -> None:
     assert_type(client.list("a"), AsyncIterator[holdfast.LockInfo])
     async for info in client.watch("a"):
         assert_type(info, holdfast.LockInfo)
-    client.lock("a", tll=3)  # type: ignore[call-arg]
+    client.lock("a", tll=3)  # type: ignore[call-overload]
 
 
 async def types_of_decorators(client: holdfast.Client, threads: holdfast.sync.Client) -> None:
@@ -120,8 +120,8 @@ def types_of_threads(client: holdfast.sync.Client) -> None:
     assert_type(client.try_lock("a"), holdfast.sync.Lock | None)
     assert_type(client.list("a"), Iterator[holdfast.LockInfo])
     assert_type(client.watch("a"), holdfast.sync.Watching)
-    client.lock("a", tll=3)  # type: ignore[call-arg]
-    client.lock("a", ttl="3")  # type: ignore[arg-type]
+    client.lock("a", tll=3)  # type: ignore[call-overload]
+    client.lock("a", ttl="3")  # type: ignore[call-overload]
 
 
 @pytest.mark.parametrize("name", ["Client", "Session", "Election", "Lock", "Claim"])

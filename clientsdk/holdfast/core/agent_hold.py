@@ -421,6 +421,8 @@ class AgentHold:
         if self.state is not HELD:
             return
         self.state = LOST
+        if (duration := self.duration) is not None:
+            text = duration.explain(reason, text, self.core.clock())
         self.reason, self.text = reason, text
         self.core.held.pop((self.name, self.token), None)
         self.core.lost[self.name, self.token] = self

@@ -48,6 +48,10 @@ class DurationLimit:
         """The explanation of the loss."""
         return f"it was held for its max_duration of {self._duration_ms / 1000:.12g} s"
 
+    def explain(self, reason: Reason, text: str, now_ms: float) -> str:
+        """Return the explanation of a loss. A blocked holder may learn of an expiry before the limit's timer runs."""
+        return self.text if reason == Reason.EXPIRED and now_ms >= self.until_ms else text
+
     def end(self, hold: LimitedHold) -> None:
         """Report the loss of a held lock that has reached the limit, and schedule its release."""
         # The service applies the lock delay only to an expired lease, not to a release.

@@ -170,6 +170,8 @@ class Grant(AbstractHold):
         if self.state is not HELD:
             return
         self.state = LOST
+        if (duration := self.duration) is not None:
+            text = duration.explain(reason, text, self.core.clock())
         self.reason, self.text = reason, text
         self._notify_loss(reason, text)
 

@@ -537,7 +537,6 @@ class Hold(Grant):
     def lease_ended(self, reason: Reason, text: str) -> None:
         """Handle the end of the lease under which this lock is held or awaited."""
         if self.state is HELD:
-            self.check_duration()
             self.lose(reason, text)
         elif self.state is WAITING:
             if self.session is None:

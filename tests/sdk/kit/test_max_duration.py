@@ -92,6 +92,13 @@ async def test_limit_applies_although_no_timer_runs(holdfast_sim):
         _ = lock.token
 
 
+def test_stopped_holder_learns_of_the_limit_although_its_lease_has_expired_too(holdfast_sync_sim):
+    with pytest.raises(LockLost, match="max_duration"), holdfast.sync.connect().lock("a", ttl=2, max_duration=1):
+        holdfast_sync_sim.pause()
+        holdfast_sync_sim.advance(3)
+        holdfast_sync_sim.resume()
+
+
 def test_earlier_grant_does_not_shorten_the_next_one(holdfast_sync_sim):
     lock = holdfast.sync.connect().lock("a", max_duration=5)
     for seconds in (5.1, 6):
