@@ -7,6 +7,7 @@ BIN := .venv/bin
 PYTEST := $(BIN)/python -m pytest $(PYTEST_OPTIONS)
 INSTALL := $(BIN)/pip install --quiet --disable-pip-version-check -c constraints.txt
 SOURCES := setup.py clientsdk shard router tests loadtests infra docs
+PACKAGES := clientsdk/holdfast shard/holdfast_shard router/holdfast_router
 .DEFAULT_GOAL := help
 # Tests start hundreds of processes; without bytecode on disk each would compile the sources anew.
 unexport PYTHONDONTWRITEBYTECODE
@@ -54,14 +55,14 @@ BUILD := $(if $(filter 0,$(COMPILE)),,.venv/compiled)
 COMPILED := $(if $(BUILD),$(COPY))
 BUILD_IF_ASKED := $(if $(COMPILE),$(BUILD))
 COMPILED_IF_ASKED := $(if $(COMPILE),$(COMPILED))
-.venv/compiled: .venv/serves setup.py $(shell find clientsdk/holdfast shard/holdfast_shard router/holdfast_router -type f ! -path '*/__pycache__/*')
+.venv/compiled: .venv/serves setup.py $(shell find $(PACKAGES) -type f ! -path '*/__pycache__/*')
 	@echo "Compiling Holdfast (several minutes, repeated when the source changes) ..."
 	@touch .venv/compiling
 	@rm -rf .venv/compiled-packages
 	@HOLDFAST_COMPILE=1 HOLDFAST_PURE_PYTHON= $(BIN)/pip install --quiet --disable-pip-version-check --no-deps --target .venv/compiled-packages . || { echo "Compiling needs a C compiler and Python's headers (Debian: apt install gcc python3-dev). To run the source files instead, add COMPILE=0."; exit 1; }
 	@mv .venv/compiling $@  # keeps the start time, so that edits during the build trigger another
 
-.PHONY: help install compiled up test browser optional holders redis-suites digests soak monitoring stores slow elsewhere check fmt docs measure bench load load-soak compare sim mutants fuzz api coverage proto clean failover chaos zones extent recipes
+.PHONY: help install compiled up test test-sdk compatibility browser optional holders redis-suites digests soak monitoring stores slow elsewhere check check-macos fmt docs measure bench load load-soak compare sim mutants fuzz api coverage proto clean failover chaos zones extent recipes
 help:  ## List the targets
 	@grep -E '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:[^#]*## /\t/' | expand -t 12
 
@@ -76,6 +77,12 @@ up: .venv/serves $(BUILD_IF_ASKED)  ## Run a local cluster with three nodes, two
 test: .venv/installed  ## Run the fast tests, skipping those whose optional program is missing
 	$(PYTEST) -n 5 --dist worksteal -m 'not long'
 
+test-sdk: .venv/installed  ## Run only the SDK's fast tests
+	$(PYTEST) -m 'not long' tests/sdk
+
+compatibility: .venv/installed  ## Run the unedited tests and doc examples of releases against this code (example: PYTEST_OPTIONS='tests/cli')
+	$(BIN)/python -m tests.compatibility -n 3 --dist worksteal $(PYTEST_OPTIONS)
+
 # The browser tests also need Debian's chromium and chromium-driver.
 browser: .venv/installed  ## Install axe-core and TypeScript, which optional tests use
 	npm install --silent --no-save --prefix .venv axe-core@4.14.1 typescript@7.1.2
@@ -84,7 +91,7 @@ browser: .venv/installed  ## Install axe-core and TypeScript, which optional tes
 	npm install --silent --no-save --prefix .venv/redlock ioredis@6.2.0 redlock@5.0.0-beta.2 redlock4@npm:redlock@4.2.0
 
 optional: browser .venv/fuzz-installed .venv/redlock/node_modules  ## Run only the fast tests that need an optional program (.ci/run lists the packages)
-	$(INSTALL) matplotlib django-redis==7.0.0 celery-once==3.0.1 six==1.17.0  # celery-once imports six without requiring it
+	$(INSTALL) --no-compile matplotlib django-redis==7.0.0 celery-once==3.0.1 six==1.17.0  # celery-once imports six without requiring it
 	$(PYTEST) -n 3 --dist loadfile -m 'needs and not long'
 
 holders: .venv/installed  ## Run the contract suite: every fault scenario against every way to hold a lock
@@ -126,8 +133,12 @@ elsewhere: .venv/installed  ## Install the package in fresh environments, from a
 check: .venv/installed  ## Check lint rules, formatting, types and import layers
 	$(BIN)/ruff check $(SOURCES)
 	$(BIN)/ruff format --check $(SOURCES)
-	$(BIN)/mypy clientsdk/holdfast shard/holdfast_shard router/holdfast_router
+	$(BIN)/mypy $(PACKAGES)
 	$(BIN)/lint-imports
+
+# mypy discards a cache that was written for another platform.
+check-macos: .venv/installed  ## Check the types as on macOS, which lacks some functions of Linux
+	$(BIN)/mypy --platform darwin --cache-dir .mypy_cache/darwin $(PACKAGES)
 
 fmt: .venv/installed  ## Format the code and apply automatic lint fixes
 	$(BIN)/ruff format $(SOURCES)

@@ -1,0 +1,58 @@
+"""``python -m tests.compatibility [PYTEST OPTIONS]``: run the tests of each release against the current code.
+
+Paths among the options name the release's own files. Without a path, all of ``PUBLIC_TESTS`` run.
+"""
+
+from __future__ import annotations
+
+import shutil
+import subprocess
+import sys
+import tempfile
+from pathlib import Path
+
+from tests.support.sources import ROOT
+
+from .tree import SetupError, build_tree, verify_tree
+
+RELEASES = {
+    "0.5.0": "c3ce5846",
+}
+
+PUBLIC_TESTS = (
+    *(f"tests/{name}" for name in ("sdk", "agent", "cli")),
+    *(f"tests/router/{name}" for name in ("sdk", "http", "grpc", "resp", "admin", "operations", "console")),
+    *(f"tests/system/{name}" for name in ("contract", "deadlocks", "holders", "integration", "isolation", "languages")),
+    "tests/loadtests/test_locust_user.py",
+    "tests/protocol",
+    "tests/servers/test_settings.py",
+)
+"""All tests of everything that a program can import, start or connect to. They also run the examples in the docs."""
+
+HERE = Path(__file__).parent
+
+
+def run_release(version: str, options: list[str]) -> int:
+    """Run the tests of one release, and return pytest's exit code."""
+    with tempfile.TemporaryDirectory(prefix=f"holdfast-{version}-") as folder:
+        tree = Path(folder)
+        tree.chmod(0o755)  # PostgreSQL runs as another user
+        build_tree(ROOT, RELEASES[version], tree)
+        verify_tree(ROOT, tree)
+        print(f"The tests of {version} import, launch and read the code in {ROOT}.", flush=True)
+        # In the tree, the package ``tests`` is the release's, so the plugin must be a top-level module.
+        shutil.copy(HERE / "expected_failures.py", tree)
+        shutil.copy(HERE / "expected_failures.toml", tree)
+        command = [
+            *(sys.executable, "-m", "pytest", "-p", "expected_failures", f"--release={version}"),
+            *("-o", f"testpaths={' '.join(PUBLIC_TESTS)}", "-m", "not soak", "--continue-on-collection-errors"),
+        ]
+        return subprocess.run([*command, *options], cwd=tree, check=False).returncode
+
+
+if __name__ == "__main__":
+    try:
+        codes = [run_release(version, sys.argv[1:]) for version in RELEASES]
+    except SetupError as error:
+        sys.exit(str(error))
+    sys.exit(any(codes))
