@@ -52,6 +52,7 @@ class _Group:
         slots = tuple(range(GROUPS.index(number), SLOTS, len(GROUPS)))
         self.number = number
         self.machine = LockMachine(Genesis(CLUSTER, number, slots, (share,)))
+        self.tenant = self.machine._lock_table.tenants[TENANT]
         self.watches = Watches(number, self.machine)
         self.callers: dict[int, object] = {}
         """The connection (caller) that each client uses, by client number."""
@@ -105,6 +106,16 @@ class EmbeddedService:
     def welcome(self) -> Welcome:
         key, wall_ms = signing_key(CLUSTER, TENANT), self._ahead_ms + self._clock_ms()
         return Welcome(PROTOCOL_VERSION, CLUSTER, TENANT, signing_key=key, role=KeyRole.ADMIN, wall_ms=wall_ms)
+
+    @property
+    def last_token(self) -> int:
+        """The highest fencing token so far. Set it before the first grant to choose where the tokens start."""
+        return max(group.tenant.last_token for group in self._groups.values())
+
+    @last_token.setter
+    def last_token(self, token: int) -> None:
+        for group in self._groups.values():
+            group.tenant.last_token = token
 
     def _owner(self, slot: int) -> _Group:
         return self._groups[GROUPS[slot % len(GROUPS)]]

@@ -129,6 +129,8 @@ class Lock(BaseLock[_Task]):
         blocks = [place._task for place in self._places if place._task is not None and not place._task.done()]
         if link is self._link or any(not task.get_loop().is_closed() for task in blocks):
             return
+        if not old.core.closed and any(place._remaining() or not place.idle for place in self._places):
+            return  # The kit keeps the old link open for this lock.
         # The listener is the ``Session``, whose module imports this one.
         session = None if old.session is None else cast(Any, cast(SessionCore, old.session).listener).core
         self._link, self._task, self._behind, self._callers, self._cancelled = link, None, None, (), False

@@ -13,6 +13,7 @@ from holdfast._client.decorators import LockDecorator
 from holdfast._client.factories import new_lock, new_semaphore
 from holdfast._client.lock import Lock, Semaphore
 from holdfast._client.signals import Signal
+from holdfast._transport.confinement import held_elsewhere
 from holdfast._util.arguments import Release, Seconds
 from holdfast.core.session import SessionCore
 from holdfast.errors import OutcomeUnknown, Rejected
@@ -70,9 +71,13 @@ class Session:
         state = "lost" if core.over else "ended" if core.closed or core.core.closed else "open"
         return f"{self._id.hex()[:8]}... ttl={core.ttl_ms / 1000:g} {state}"
 
+    @property
+    def _has_leases(self) -> bool:
+        return not self._link.core.closed and self._id in self._link.core.sessions
+
     def _follow_restart(self) -> None:
-        """Become a new session if the test kit has restarted the client."""
-        if (link := self._link.latest()) is not self._link:
+        """Become a new session if the test kit has restarted the client, unless this one still has locks."""
+        if (link := self._link.latest()) is not self._link and not self._has_leases:
             self._begin(link, self._core.ttl_ms, self._core.metadata)
 
     @property
@@ -88,6 +93,8 @@ class Session:
         :meta private:
         """
         self._follow_restart()
+        if self._link.successor is not None:
+            raise held_elsewhere()
         return self._core
 
     @property

@@ -141,7 +141,7 @@ class ProcessClient:
 
         while True:
             try:
-                yield self.run(following())
+                yield (self.link if link.core.closed else link).run(following())
             except StopAsyncIteration:
                 return
 

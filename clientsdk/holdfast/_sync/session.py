@@ -14,6 +14,7 @@ from holdfast._client.decorators import LockDecorator
 from holdfast._client.factories import new_lock, new_semaphore
 from holdfast._client.session import SessionLostCallback
 from holdfast._sync.process import ProcessClient
+from holdfast._transport.confinement import held_elsewhere
 from holdfast._util.arguments import Release, Seconds
 from holdfast._util.blocks import Block, watch_block, watched
 from holdfast.core.session import SessionCore
@@ -56,7 +57,7 @@ class Session:
     def lost(self) -> threading.Event:
         """An event that is set when the session loses a lease."""
         if self._restarts != self._process.restarts:
-            self._begin()
+            _ = self.wrapped
         return self._lost
 
     def on_lost(self, callback: SessionLostCallback) -> None:
@@ -82,12 +83,15 @@ class Session:
 
         :meta private:
         """
-        if self._link is not self._process.link:
+        if self._link is not self._process.link and not self._session._has_leases:
             self._begin()
         return self._session
 
     def _core(self) -> SessionCore:
-        return self.wrapped.core
+        core = self.wrapped.core
+        if self._link is not self._process.link and not self._link.core.closed:
+            raise held_elsewhere()
+        return core
 
     @overload
     def lock(
@@ -222,7 +226,8 @@ class Session:
             Unavailable: If the service could not be reached in time. The release continues in the background.
         """
         try:
-            self._process.run(self.wrapped.end())
+            session = self.wrapped
+            self._link.run(session.end())
         except BaseException:
             self._end_in_background()
             raise

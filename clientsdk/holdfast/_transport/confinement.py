@@ -114,3 +114,11 @@ def check(address: Address, api_key: str) -> None:
             f"the test kit keeps tests, their threads and their child processes away from {where}, which is not a "
             "cluster of the tests: use the cluster of the fixture holdfast_tenant"
         )
+
+
+def held_elsewhere() -> Forbidden:
+    """Return the error for a new request of a lock or session that the test kit has left in its own cluster."""
+    return Forbidden(
+        "the test kit cannot redirect this lock or session, because it is held in another cluster: create a new one "
+        "for this test"
+    )

@@ -14,6 +14,7 @@ from __future__ import annotations
 from ast import literal_eval
 from typing import Final
 
+from holdfast._util.store_usage import usage
 from holdfast.errors import InvalidArgument, Rejected
 from holdfast.protocol._error_messages import QUOTED, accepts_message
 
@@ -51,5 +52,6 @@ class TokenTooOld(Rejected):
 
 def check_token(token: int) -> None:
     """Raise :class:`holdfast.InvalidArgument` unless ``token`` is a valid fencing token."""
+    usage.has_new_tokens = True
     if type(token) is not int or not 0 < token <= _TOKEN_MAX:
         raise InvalidArgument(f"a fencing token must be an int from 1 to 2**63 - 1, such as lock.token, got {token!r}")

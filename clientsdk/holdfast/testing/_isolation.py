@@ -1,6 +1,7 @@
 """Decides which cluster each client in this process connects to while tests run.
 
 A simulation or a tenant is a *scope*. When a scope starts or ends, each client whose destination changes is restarted.
+The locks that it holds in its own cluster stay held (``_parking``).
 While the process is *sealed*, a client outside any scope reaches no cluster at all. The pytest plugin seals it.
 """
 
@@ -24,6 +25,7 @@ from holdfast._transport.confinement import NO_KEY, NOWHERE, Confinement
 from holdfast._transport.discovery import clusters_here
 from holdfast._transport.origins import Origin, Way, all_origins, confined, way_within
 from holdfast._transport.url import KEY, parse_url
+from holdfast._util.store_usage import usage
 from holdfast.errors import InvalidArgument
 
 from ._restart import LinkMaker, Restarter, real_links
@@ -90,6 +92,8 @@ class Isolation:
             undo.callback(self._move_clients)
             with self._changing():
                 self._scopes[scope] = os.environ.get(KEY)
+                if len(self._scopes) == 1:
+                    usage.is_in_test, usage.left_over = True, dict(usage.committed)
                 undo.callback(self._leave, scope, restore := ExitStack())
                 restore.enter_context(variables(environment))
             self._move_clients()
@@ -98,6 +102,7 @@ class Isolation:
     def _leave(self, scope: Scope, restore: ExitStack) -> None:
         with self._changing(), restore:
             del self._scopes[scope]
+            usage.is_in_test = bool(self._scopes)
 
     @property
     def seal(self) -> tuple[bool, bool]:
@@ -215,6 +220,8 @@ class Isolation:
         destination = self._destination(origin, placement)
         if destination is placement.destination:
             return
+        if placement.destination is None and placement.home is None:
+            restarter.park()
         placement.destination, origin.is_deferred = destination, destination is _SEALED
         if destination is None:
             has_test_threads = any(thread in self._test_threads for thread in threading.enumerate())
@@ -225,7 +232,7 @@ class Isolation:
             restarter.restart(destination.simulated_links)
         else:
             way = way_within(destination.rule, origin.way[2])
-            restarter.restart(real_links(way), connects=destination is not _SEALED)
+            restarter.restart(real_links(way), is_sealed=destination is _SEALED, connects=destination is not _SEALED)
 
     def _destination(self, origin: Origin, placement: _Placement) -> Scope | None:
         scope, home = self._current(), placement.home

@@ -22,6 +22,7 @@ from holdfast._transport.origins import Origin, Way
 from holdfast._transport.reporting import add_reporter
 from holdfast.errors import HoldfastError
 
+from ._parking import ParkedTaskClient, ParkedThreadClient, renews_locks
 from .links import running_loop
 from .world import SimulatedLink
 
@@ -45,7 +46,9 @@ class Restarter:
     def __init__(self, origin: Origin) -> None:
         self._origin = origin
         self._make: LinkMaker | None = None
-        self._is_guarded = self._connects = False
+        self._is_guarded = self._connects = self._is_sealed = False
+        self._parked: ParkedTaskClient | ParkedThreadClient | None = None
+        self._parked_links: list[Any] = []
         self._histories: weakref.WeakSet[History] = weakref.WeakSet()
         """The state that the client's claims have accumulated. A claim created at import time keeps its first
         history."""
@@ -63,7 +66,7 @@ class Restarter:
         processes = self._parts(ProcessClient)
         found = [self._link, *(process._link for process in processes)]
         found += [getattr(process, "_agent", None) for process in processes]
-        return [link for link in dict.fromkeys(found) if link is not None]
+        return [link for link in dict.fromkeys(found) if link is not None and link not in self._parked_links]
 
     @property
     def is_closed(self) -> bool:
@@ -76,16 +79,31 @@ class Restarter:
         for link in self._links():
             _end(link)
 
-    def restart(self, make: LinkMaker | None, *, is_guarded: bool = False, connects: bool = False) -> None:
+    def park(self) -> None:
+        """Keep the present links open if they renew locks. They return when the client restarts at its own address."""
+        links, processes = self._links(), self._parts(ProcessClient)
+        if not any(map(renews_locks, links)):
+            return
+        if processes:
+            self._keep_listeners(processes)
+            self._parked = ParkedThreadClient(processes, links)
+        elif clients := self._parts(Client):
+            self._parked = ParkedTaskClient(clients[0], self._current_link())
+        self._parked_links = links
+
+    def restart(
+        self, make: LinkMaker | None, *, is_guarded: bool = False, connects: bool = False, is_sealed: bool = False
+    ) -> None:
         """Restart the client on links from ``make``, or at its own address if that is None.
 
         ``is_guarded`` means that threads of an earlier test are still running, so each call checks its thread. With
         ``connects``, a synchronous client waits for its connection on first use, so that ``connected`` is true.
+        ``is_sealed`` means that no test's service is active, so that only a fixture's teardown can close the client.
         """
+        self._is_sealed = is_sealed
         links, self._make, self._is_guarded, self._connects = self._links(), make, is_guarded, connects
         processes = self._parts(ProcessClient)
-        if processes and (holder := processes[-1]._link) is not None:
-            self._listeners = _callbacks_of(holder)
+        self._keep_listeners(processes)
         clients = self._parts(Client) + [process._client for process in processes if process._client is not None]
         self._histories.update(client._claimed for client in clients)
         links += [process.restart(self._new_thread_link) for process in processes]
@@ -96,8 +114,39 @@ class Restarter:
             History.__init__(history)
         for client in self._parts(Client):
             self._replace_task_link(client)
+        if make is None:
+            self._unpark()
+
+    def _unpark(self) -> None:
+        parked, links = self._parked, self._parked_links
+        if parked is None:
+            return
+        self._parked, self._parked_links = None, []
+        if not parked.restore():
+            for link in links:
+                _end(link)
+        elif isinstance(parked, ParkedTaskClient):
+            (self._link,) = links
+        else:
+            self._listeners = []  # The restored links still have them.
+            for link in links if self._is_guarded else ():
+                _guarded(link, self._origin.way)
+
+    def _close_parked_with(self, link: Any) -> None:
+        """Let a fixture's teardown release the parked locks. A test that closes the client must leave them held."""
+        if self._is_sealed and (parked := self._parked) is not None:
+
+            async def close() -> None:
+                await parked.close()
+                await type(link).close(link)
+
+            link.close = close
 
     # Threads.
+
+    def _keep_listeners(self, processes: list[ProcessClient]) -> None:
+        if processes and (holder := processes[-1]._link) is not None:
+            self._listeners = _callbacks_of(holder)
 
     def connect_to_simulation(self) -> None:
         """Connect now, so that faults affect the client even before its first call."""
@@ -115,6 +164,7 @@ class Restarter:
             link = service.link  # instead of the agent
         else:
             link = router = make(BlockingLink, origin)
+            self._close_parked_with(router)
             router.describe(origin.process())
             add_reporter(router, origin.telemetry, defers=True)
             watch_deadlocks(router, origin.on_deadlock)
@@ -130,6 +180,7 @@ class Restarter:
     def _replace_task_link(self, client: Client) -> None:
         origin, old = self._origin, self._current_link()
         link: Link = self._link_class(*origin.way) if self._make is None else self._make(Link, origin)
+        self._close_parked_with(link)
         link.describe(origin.process())
         add_reporter(link, origin.telemetry)
         watch_deadlocks(link, origin.on_deadlock)

@@ -29,6 +29,7 @@ from holdfast._util.clock import boottime_ms
 from holdfast.errors import InvalidArgument
 
 from ._isolation import OTHER_FRONTS, Scope, isolation
+from ._tokens import tokens
 from .links import POLL_S, QUIET_TURNS, TaskLink, ThreadLink, is_idle, running_loop
 from .world import SimulatedLink, Stalled, World, link_of
 
@@ -78,6 +79,8 @@ class _BaseSimulation:
     def __enter__(self) -> Self:
         """Redirect every client in this process to the simulation, whatever URL it was given."""
         self._earlier.update(all_origins())
+        tokens.begin(self._world)
+        self._undo.callback(tokens.end, self._world)
         environment = {"HOLDFAST_URL": URL, "HOLDFAST_API_KEY": API_KEY, "HOLDFAST_OPERATOR_KEY": API_KEY}
         self._undo.enter_context(isolation.entered(Scope(Confinement(), self._new_link), environment | OTHER_FRONTS))
         self._is_open = True

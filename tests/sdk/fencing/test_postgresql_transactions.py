@@ -7,6 +7,7 @@ from collections.abc import Callable, Iterator
 from contextlib import suppress
 from urllib.parse import urlsplit
 
+import asyncpg
 import psycopg
 import pytest
 import sqlalchemy
@@ -14,7 +15,9 @@ from django.test import TestCase as DjangoTestCase
 from sqlalchemy.orm import Session
 
 import holdfast
+import holdfast.sync
 from holdfast.fencing import TokenTooOld, postgresql
+from holdfast.testing import SyncSimulation, fresh_tenant, local_cluster
 from tests.sdk.fencing.cutting_proxy import CuttingProxy, every_cut
 from tests.sdk.fencing.postgresql_clients import CLIENTS, django_connection, each_client
 from tests.support.postgresql_server import needs_postgresql
@@ -233,3 +236,35 @@ def test_cut_connection_leaves_old_or_new_content(library, url, control):
             assert acknowledged or cut.happened
             outcomes.add((content, acknowledged))
     assert outcomes == {((0, 0), False), ((1, 1), False), ((1, 1), True)}
+
+
+@pytest.mark.long
+def test_tests_that_roll_back_are_not_fenced_by_the_tokens_of_earlier_simulations_and_tenants(url, control):
+    with local_cluster() as cluster, psycopg.connect(url) as store:
+        scopes = [SyncSimulation(), SyncSimulation(), fresh_tenant(cluster), fresh_tenant(cluster), SyncSimulation()]
+        for scope in scopes:
+            with scope, holdfast.sync.connect() as client:
+                for _ in range(3):
+                    with client.lock("total") as lock:
+                        postgresql.fence(store, "total", token := lock.token)
+                    store.rollback()
+                    assert committed_token(control) == token
+                    with pytest.raises(TokenTooOld):
+                        postgresql.fence(store, "total", token - 1)
+                    store.rollback()
+
+
+async def test_token_of_an_earlier_test_is_undone_inside_an_asyncpg_transaction_but_only_under_the_kit(url):
+    with psycopg.connect(url) as store:
+        with SyncSimulation():
+            postgresql.fence(store, "total", 900)
+        store.rollback()
+        with pytest.raises(TokenTooOld):
+            postgresql.fence(store, "total", 5)
+    connection = await asyncpg.connect(url)
+    try:
+        with SyncSimulation():
+            async with connection.transaction():
+                await postgresql.fence(connection, "total", 5)
+    finally:
+        await connection.close()

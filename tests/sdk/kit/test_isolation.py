@@ -11,7 +11,7 @@ import sys
 import tempfile
 import time
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from pathlib import Path
 
 import psutil
@@ -22,6 +22,7 @@ import holdfast.admin
 import holdfast.sync
 from holdfast._sync.agent_threads import AgentLink
 from holdfast.cluster import LocalCluster, Shape
+from holdfast.fencing import files
 from holdfast.testing import Simulation, SyncSimulation, fresh_tenant, local_cluster
 from tests.sdk.kit.isolation import KEY, Trap, run_pytest, trap
 
@@ -130,11 +131,9 @@ def connections_to(cluster: LocalCluster) -> int:
 def test_connected_client_is_cut_off_for_the_simulation_and_returns_afterwards(real: LocalCluster) -> None:
     with holdfast.sync.connect(real.url, real.api_key) as client:
         job = client.once("invoices", every=86400)(lambda: "sent")
-        with pytest.raises(holdfast.LockLost), client.lock("held"), SyncSimulation():
+        with SyncSimulation():
             assert connections_to(real) == 0
-            assert not client.get("held").held
             assert job() == "sent"
-        assert client.get("held").held  # the block still ran when the kit cut it off, so nothing was released
         assert job() == "sent"
 
 
@@ -144,14 +143,14 @@ async def test_connected_asyncio_client_and_admin_are_cut_off_and_return_afterwa
         holdfast.connect(real.url, real.api_key) as client,
         holdfast.admin.connect(real.url, real.api_key) as admin,
     ):
-        lock = await client.lock("task").acquire()
+        lock = client.lock("task")
         with Simulation():
             await asyncio.sleep(0)
             assert connections_to(real) == 1  # the admin's
             assert await lock.acquire(blocking=False)
             with pytest.raises(holdfast.Forbidden, match="the test kit"):
                 await admin.tenant()
-        assert await lock.locked()
+        assert not await lock.locked()
         assert not lock.held
         assert await admin.tenant()
 
@@ -265,3 +264,87 @@ def test_real_again():
 def test_tests_without_a_fixture_use_the_cluster_of_the_environment(tmp_path: Path, real: LocalCluster) -> None:
     (tmp_path / "test_it.py").write_text(MIXED)
     assert "3 passed" in run_pytest(tmp_path, real.environment, "-p", "holdfast.testing")
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("through_agent", [False, True])
+def test_real_locks_are_renewed_during_a_simulation_while_new_calls_are_redirected(real, through_agent: bool) -> None:
+    with (
+        agent_of(real.url) if through_agent else nullcontext(real.url) as url,
+        holdfast.sync.connect(url, real.api_key) as client,
+    ):
+        unused = client.lock("unused")
+        with client.lock("kept") as lock, client.session() as session, session.lock("in session") as in_session:
+            for _ in range(2):
+                with SyncSimulation(), client, unused:
+                    assert not client.get("kept").held
+                    assert client.get("unused").held
+                    lock.renew()
+                    assert not session.lost.is_set()
+                    with pytest.raises(holdfast.Forbidden, match="another cluster"):
+                        session.lock("new")
+                assert all(client.check(each.name, each.token) for each in (lock, in_session))
+        assert not client.get("in session").held
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("held_by", ["client", "agent"])
+async def test_real_asyncio_lock_survives_a_simulation_and_a_reconnect_during_it(real, held_by: str) -> None:
+    with agent_of(real.url) if held_by == "agent" else nullcontext(real.url) as url:
+        async with holdfast.connect(url, real.api_key, held_by=held_by) as client, client.session() as session:
+            unused, link = client.lock("unused"), client._link
+            locks = [await client.lock("kept by task").acquire(), await session.lock("task session").acquire()]
+            with Simulation():
+                link.drop("the test has cut the connection")
+                for lock in locks:
+                    await lock.renew()
+                    with pytest.raises(holdfast.Forbidden, match="another cluster"):
+                        await lock.acquire()
+                async with unused:
+                    assert (await client.get("unused")).held
+            for lock in [*locks, await unused.acquire()]:
+                assert await client.check(lock.name, lock.token)
+                await lock.release()
+
+
+WIDE_FIXTURE = """
+import holdfast.sync, pytest
+
+@pytest.fixture(scope="class")
+def staging():
+    with holdfast.sync.connect() as client:
+        yield client.lock("staging").acquire()
+
+class TestStaging:
+    def test_real(self, staging):
+        assert staging.held
+
+    def test_tenant(self, staging, holdfast_tenant):
+        assert staging.held
+
+    def test_simulated(self, staging, holdfast_sync_sim):
+        assert staging.held
+
+def test_teardown_has_released():
+    with holdfast.sync.connect() as client:
+        assert not client.get("staging").held
+"""
+
+
+@pytest.mark.long
+def test_wide_fixture_keeps_its_real_lock_and_releases_it_after_a_simulated_test(tmp_path: Path, real) -> None:
+    (tmp_path / "test_it.py").write_text(WIDE_FIXTURE)
+    assert "4 passed" in run_pytest(tmp_path, real.environment, "-p", "holdfast.testing")
+
+
+def test_simulations_repeat_their_tokens_until_a_store_has_seen_one(tmp_path: Path) -> None:
+    def last_token(grants: int) -> int:
+        with SyncSimulation(), holdfast.sync.connect() as client:
+            for _ in range(grants):
+                with client.lock("a") as lock:
+                    token = lock.token
+        return token
+
+    assert last_token(1) == last_token(1)
+    files.write(tmp_path / "report", "first", last_token(3))
+    files.write(tmp_path / "report", "second", last_token(1))
