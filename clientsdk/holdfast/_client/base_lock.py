@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Any, ClassVar, Final, Literal, Protocol, Self,
 import msgspec
 
 from holdfast._util.arguments import Seconds, max_duration_ms_of, ttl_ms_of
+from holdfast._util.introspection import CallPath
 from holdfast.core.duration import DurationLimit
 from holdfast.core.lock import HELD, IDLE, LOST, RELEASING, Hold, SessionOfLocks
 from holdfast.core.runtime import Waiter
@@ -25,7 +26,7 @@ from holdfast.errors import AlreadyHeld, InvalidArgument, LockLost, LockTimeout,
 from holdfast.protocol.frames import Kind, LockView, Mode, Options, Reason, Status
 from holdfast.protocol.lockid import LockID
 
-from .sharing import Shared, Taker
+from .sharing import Owner, Shared
 
 if TYPE_CHECKING:
     from holdfast.core.backend import Backend, BackendHold
@@ -66,7 +67,7 @@ class LockLink(Protocol):
     def log(self, level: int, text: str, /, *what: object) -> None: ...
 
 
-class BaseLock(Shared[Taker]):
+class BaseLock(Shared[Owner]):
     """The base class of all lock objects.
 
     When tasks or threads share a lock object, each acquires through its own copy, called its *place* (see
@@ -75,8 +76,20 @@ class BaseLock(Shared[Taker]):
     """
 
     __slots__ = (
-        "__weakref__", "_asks", "_callbacks", "_granted_ms", "_hold", "_is_lazy", "_is_named", "_is_new", "_link",
-        "_lost", "_max_duration_ms", "_released_by_id", "_wait_ms",
+        "__weakref__",
+        "_asks",
+        "_callbacks",
+        "_granted_ms",
+        "_hold",
+        "_is_lazy",
+        "_is_named",
+        "_is_new",
+        "_link",
+        "_lost",
+        "_max_duration_ms",
+        "_path",
+        "_released_by_id",
+        "_wait_ms",
     )  # fmt: skip
 
     _public_module: ClassVar[str]
@@ -92,7 +105,9 @@ class BaseLock(Shared[Taker]):
         session: SessionOfLocks | None,
         renew: bool,
     ) -> None:
-        self._taker = self._others = None
+        self._owner = self._others = self._unreported_loss = None
+        self._path: CallPath | None = None
+        """The call that has acquired through this object. It is None once a block has the grant."""
         self.handed_out = self.in_block = self._awaits_release = self._is_lazy = False
         self._asks = False
         """Whether a task or thread is inside an acquire of this object.
@@ -180,12 +195,30 @@ class BaseLock(Shared[Taker]):
             self._callbacks = []
         self._callbacks.append(callback)
 
+    def _hand_over(self, place: Self) -> Self:
+        """Detach the grant in ``place`` from this object and from its owner, and return an object that has only it."""
+        if not place._is_valid:
+            raise place._not_held()
+        if place.in_block:
+            raise InvalidArgument(f"lock {place.name!r} is released when its block ends: use acquire() to hand it over")
+        if place is not self:
+            self._others = {key: other for key, other in (self._others or {}).items() if other is not place}
+        elif not self._admits_first_block:
+            place = self._another()
+            place._hold, self._hold = self._hold, place._hold
+            place._lost, self._lost = self._lost, None
+            place._granted_ms, place._is_named, place._is_new = self._granted_ms, self._is_named, False
+            place._hold.listen(weakref.proxy(place))
+        place._forget_owner()
+        place._path, place.handed_out = None, True
+        return place
+
     def _check_unambiguous(self) -> None:
         """Raise if :meth:`_mine` returned this object only because it could not tell which grant the caller means."""
 
     def _reset(self) -> None:
         """Forget all grants and the tasks or threads that acquired them. The caller must replace the hold."""
-        self._taker = self._others = self._lost = self._released_by_id = None
+        self._owner = self._others = self._lost = self._released_by_id = self._path = self._unreported_loss = None
         self.handed_out = self.in_block = self._is_named = self._awaits_release = self._asks = False
 
     @property
@@ -397,8 +430,8 @@ class BaseLock(Shared[Taker]):
     def _note_own_hold(self, error: BaseException, hold: BackendHold) -> None:
         """Say so in a timeout of ``hold`` if the calling task or thread holds the lock itself."""
         note_own_hold = self._link.note_own_hold
-        if note_own_hold and isinstance(error, LockTimeout) and error.holder_token and self._taker is not None:
-            note_own_hold(error, self._taker, hold.core.signing_key)
+        if note_own_hold and isinstance(error, LockTimeout) and error.holder_token and self._owner is not None:
+            note_own_hold(error, self._owner, hold.core.signing_key)
 
     def _lost_at_once(self) -> LockLost | NotHeld:
         """Release a lock that was granted and lost again before the caller ran, and return the error to raise."""

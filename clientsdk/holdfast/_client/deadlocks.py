@@ -27,7 +27,7 @@ from holdfast.protocol.deadlocks import (
 from holdfast.protocol.frames import Options, encode
 from holdfast.protocol.messages import Msg
 
-from .ownership import AnyHold, Core, Holdings, Taker, taker_of
+from .ownership import AnyHold, Core, Holdings, Owner, owner_of
 
 OnDeadlock = Literal["warn", "raise"]
 
@@ -56,16 +56,16 @@ def _cores() -> list[Core]:
     return [link.core for known in _links.valuerefs() if (link := known()) is not None and not link.core.closed]
 
 
-def note_own_hold(error: LockTimeout, taker: object, signing_key: bytes) -> None:
-    """Say so in the error if the task or thread ``taker`` has waited for a lock that it holds through any client."""
+def note_own_hold(error: LockTimeout, owner: object, signing_key: bytes) -> None:
+    """Say so in the error if the task or thread ``owner`` has waited for a lock that it holds through any client."""
     token = error.holder_token if error.holder_count == 1 else 0
     holds = (
         hold for core in _cores() if core.signing_key == signing_key for hold in _holds_of(core, error.name, token)
     )
-    if any(taker_of(hold) is taker for hold in holds):
+    if any(owner_of(hold) is owner for hold in holds):
         error.held_by_caller = True
         error.args = (
-            f"{error}; the calling {'thread' if isinstance(taker, threading.Thread) else 'task'} holds it itself",
+            f"{error}; the calling {'thread' if isinstance(owner, threading.Thread) else 'task'} holds it itself",
         )
 
 
@@ -107,7 +107,7 @@ class _Pending:
     hold: AnyHold
     number: int
     """The number that distinguishes this acquire from others through the same hold."""
-    taker: Taker
+    owner: Owner
     seen_ms: float
     error: Deadlock | None = None
 
@@ -152,7 +152,7 @@ class WaitReporter:
         """
         me = threading.current_thread()
         for each in list(self._pending.values()):
-            if each.taker is me and each.error is not None and each.is_waiting:
+            if each.owner is me and each.error is not None and each.is_waiting:
                 raise each.error
 
     def _check(self) -> None:
@@ -177,11 +177,11 @@ class WaitReporter:
             holds += self.agent.asked.copy()
         found = {}
         for hold in holds:
-            number, taker = _number_of(hold), taker_of(hold)
-            if number is not None and taker is not None:
+            number, owner = _number_of(hold), owner_of(hold)
+            if number is not None and owner is not None:
                 known = self._pending.get((id(hold), number))
                 found[id(hold), number] = known or _Pending(
-                    self._link.rng.getrandbits(62) + 1, hold, number, taker, core.clock()
+                    self._link.rng.getrandbits(62) + 1, hold, number, owner, core.clock()
                 )
         return found
 
@@ -200,10 +200,10 @@ class WaitReporter:
         waits, room = [], REPORT_BYTES_MAX - _ENVELOPE_BYTES
         for each in sorted(pending, key=lambda each: each.seen_ms):
             name, options = each.hold.name, each.hold.options or Options()
-            holds = holdings.blocked_by(each.taker, name)[-HOLDS_MAX:]
+            holds = holdings.blocked_by(each.owner, each.hold)[-HOLDS_MAX:]
             if not holds or options.steal:
                 continue
-            task = each.taker.name if isinstance(each.taker, threading.Thread) else each.taker.get_name()
+            task = each.owner.name if isinstance(each.owner, threading.Thread) else each.owner.get_name()
             task = task[:TASK_CHARS_MAX].encode(errors="replace").decode() if core.process else ""
             waited_ms = int(core.clock() - each.seen_ms)
             wait = Wait(each.id, name, int(options.mode), options.permits, waited_ms, task, self._may_fail, holds)

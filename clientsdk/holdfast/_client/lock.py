@@ -17,27 +17,26 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import inspect
 import warnings
 import weakref
 from collections.abc import Callable, Coroutine
 from contextvars import Context, ContextVar
-from functools import partial
 from itertools import islice
-from pathlib import Path
-from sys import _getframe
-from types import FrameType, FunctionType, TracebackType
+from types import FrameType, TracebackType
 from typing import TYPE_CHECKING, Any, Final, ParamSpec, Self, TypeVar, cast, overload
 
 from holdfast._client.decorators import locked_coroutine_function
 from holdfast._client.signals import Signal
+from holdfast._util import introspection
 from holdfast._util.arguments import Seconds, wait_ms_of_call
+from holdfast._util.introspection import direct_awaiter, generator_id, get_frame, wait_for_callers
 from holdfast.core.lock import IDLE, LOST, RELEASING, SessionOfLocks
 from holdfast.core.session import SessionCore
 from holdfast.errors import AlreadyHeld, HoldfastError, LockLost, LockTimeout
 from holdfast.protocol.frames import Mode, Options, Reason
 
 from .base_lock import BaseLock, LostCallback
+from .lineage import AcquireCall
 
 if TYPE_CHECKING:
     from holdfast._transport.base import Connector
@@ -47,17 +46,9 @@ T = TypeVar("T")
 _Task = asyncio.Task[Any]
 _Callers = tuple[tuple[_Task, Context], ...]
 
-_OURS: Final = str(Path(__file__).parents[1])
-_release_waiter: Final = getattr(asyncio.tasks, "_release_waiter", None)
-"""The callback through which Python 3.11's ``wait_for`` learns that its helper task has ended.
-
-Later versions of Python use no helper task.
-"""
 _own_places: Final[ContextVar[tuple[weakref.ref[Any], ...]]] = ContextVar("holdfast places", default=())
 """The per-task copies of shared lock objects through which the current task, or one of its ancestors, has acquired."""
 _OWN_PLACES_MAX: Final = 16
-_helpers: Final[ContextVar[tuple[weakref.ref[_Task], ...]]] = ContextVar("holdfast helpers", default=())
-"""The latest helper tasks of ``wait_for`` that acquired a lock for the current task, or before it was created."""
 
 
 class Lock(BaseLock[_Task]):
@@ -68,12 +59,13 @@ class Lock(BaseLock[_Task]):
     error is raised: the release continues in the background, or the lease expires.
 
     Tasks can share one lock object. Each waits for its turn, and the object's properties describe the calling task's
-    own grant. A task that holds the lock can enter ``async with`` without a new request. Any one task can also do so if
-    the task that acquired the lock has ended, or if the lock came from ``try_lock`` or ``steal``.
+    own grant. The call that has acquired the lock can enter ``async with`` without a new request. To let another task
+    do so, give it the result of :meth:`hand_over`.
     """
 
     __slots__ = (
-        "_behind", "_callers", "_cancelled", "_cancelling", "_cancelling_behind", "_client", "_generator", "_task",
+        "_behind", "_call", "_callers", "_cancelled", "_cancelling", "_cancelling_behind", "_client", "_generator",
+        "_task",
     )  # fmt: skip
 
     _public_module = "holdfast"
@@ -100,6 +92,8 @@ class Lock(BaseLock[_Task]):
         generator."""
         self._behind: _Task | None = None
         """The task that continues with the lock after the task that acquired or entered it has ended."""
+        self._call: AcquireCall | None = None
+        """The call that has acquired through this object. It is None once a block has the grant."""
         self._callers: _Callers = ()
         """The tasks whose calls of ``wait_for`` ran the latest acquire."""
         self._cancelled = False
@@ -110,11 +104,12 @@ class Lock(BaseLock[_Task]):
         self._link.soon(self._look_after)
 
     def _look_after(self, _: _Task | None = None) -> None:
-        taker = self._taker
-        if taker is not None and taker.done():
-            taker = self._behind if _is_a_call_of_ours(taker) else None
-        if taker is not None and not taker.done():
-            taker.add_done_callback(self._look_after)
+        owner = self._owner
+        if owner is not None and owner.done():
+            # The caller goes on relying on an acquire that ran in a helper task.
+            owner = self._behind if self._call is None else self._call.task
+        if owner is not None and not owner.done():
+            owner.add_done_callback(self._look_after)
             return
         was_held = self._remaining() > 0
         self.abandon()
@@ -139,13 +134,13 @@ class Lock(BaseLock[_Task]):
 
     # Sharing between tasks.
 
-    def _has_ended(self, taker: _Task) -> bool:
-        return taker.done()
+    def _has_ended(self, owner: _Task) -> bool:
+        return owner.done()
 
-    def _is_of(self, taker: _Task | None) -> bool:
-        if taker is None or self._taker is None:
+    def _is_of(self, owner: _Task | None) -> bool:
+        if owner is None or self._owner is None:
             return False
-        return self._taker is taker or (self._taker.done() and (self._behind is taker or self._caller is taker))
+        return self._owner is owner or (self._owner.done() and (self._behind is owner or self._caller is owner))
 
     @property
     def _caller(self) -> _Task | None:
@@ -159,40 +154,56 @@ class Lock(BaseLock[_Task]):
     def _is_orphaned(self) -> bool:
         return super()._is_orphaned and (self._behind is None or self._behind.done()) and self._caller is None
 
-    @property
-    def _is_left(self) -> bool:
-        return self.handed_out or (super()._is_left and self._caller is None)
+    def _forget_owner(self) -> None:
+        self._owner, self._behind, self._callers = None, None, ()
 
-    def _place(self, taker: _Task | None) -> Self:
+    def _place(self, owner: _Task | None) -> Self:
         """Reuse the task's lock object, even if one of its acquires runs in a helper task of ``wait_for``."""
         others = self._others or {}
-        if taker is None or taker in others:
-            return super()._place(taker)
-        callers = _callers_of(taker)
+        if owner is None or owner in others:
+            return super()._place(owner)
+        callers = wait_for_callers(owner)
 
         def is_own(place: Self) -> bool:
-            return place._is_of(taker) or (any(place._is_of(task) for task, _ in callers) and not place._is_valid)
+            return place._is_of(owner) or (any(place._is_of(task) for task, _ in callers) and not place._is_valid)
 
         before = next((key for key, other in others.items() if is_own(other)), None)
         if before is not None:
-            place = others[taker] = others.pop(before)
+            place = others[owner] = others.pop(before)
         else:
-            place = self if is_own(self) else super()._place(taker)
-        place._taker = taker
+            place = self if is_own(self) else super()._place(owner)
+        place._owner = owner
         return place
 
-    def _entrance(self, taker: _Task) -> Self:
-        """Let ``wait_for(work())`` enter the grant that its caller has from ``wait_for(lock.acquire())``.
+    def _may_enter(self, place: Self, owner: _Task) -> bool:
+        call, runner, locks = place._call, place._owner, (self, place)
+        if call is None or place._path is None or place._asks:
+            return place._is_of(owner)
+        if runner is not None and runner is not call.task and not runner.done():
+            return runner is owner  # It has awaited a coroutine that another task had created.
+        if owner is call.task:
+            return place.handed_out or introspection.continues_call(call.path, locks, owner)
+        if runner is None or not runner.done():
+            return False
+        is_result = introspection.has_returned(runner, locks)
+        for caller, _ in wait_for_callers(owner):
+            # In later versions of Python, ``wait_for(work())`` runs in the caller's task.
+            if caller is call.task:
+                return call.has_started(owner) and place._blocks_copies
+            if is_result and caller is place._caller and introspection.was_started_with(owner, locks):
+                return place._blocks_copies
+        if is_result and (place._behind is owner or introspection.caller_refers_to(runner, owner)):
+            return True
+        if call.has_returned_to(owner, locks):
+            return not self._recipients(call, place)
+        # A task that runs only the acquire counts as the acquiring task, unless it is a helper that asyncio started.
+        has_ended = place._caller is None if call.task is not runner and place._behind else call.task.done()
+        return has_ended and call.has_started(owner) and self._recipients(call, place) == [owner]
 
-        A helper task looks like any other task that the caller awaits with ``wait_for``. It therefore gets the grant
-        only if it was created after the acquire, and if it would otherwise wait for its own caller.
-        """
-        for caller, _ in _callers_of(taker):
-            for place in self._places:
-                is_callers = place._caller is caller and place._is_of(caller) and place._is_valid and not place.in_block
-                if is_callers and place._blocks_copies and any(known() is place._taker for known in _helpers.get()):
-                    return place
-        return super()._entrance(taker)
+    def _recipients(self, call: AcquireCall, place: Self) -> list[_Task]:
+        """Return the tasks that may be working under the grant. A task that waits for its own grant is not."""
+        waiting = {other._owner for other in self._places if other._is_used}
+        return [task for task in call.recipients((self, place)) if task not in waiting]
 
     @property
     def _blocks_copies(self) -> bool:
@@ -202,14 +213,6 @@ class Lock(BaseLock[_Task]):
             return 2 * options.permits > options.capacity
         return options is None or options.mode in (Mode.EXCLUSIVE, Mode.TREE)
 
-    def _note_helper(self) -> None:
-        """Let the tasks that the callers of ``wait_for`` create from now on see that they are newer than the grant."""
-        assert self._taker is not None, "only a task has callers"
-        for _, context in self._callers:
-            kept = (known for known in context.get(_helpers, ()) if known() is not None)
-            with contextlib.suppress(RuntimeError):  # The caller shares this task's context.
-                context.run(_helpers.set, (weakref.ref(self._taker), *islice(kept, _OWN_PLACES_MAX - 1)))
-
     def _bequeath(self, place: Self) -> None:
         """Let the tasks that the calling task creates see its grant in ``place``.
 
@@ -217,7 +220,7 @@ class Lock(BaseLock[_Task]):
         a helper of ``wait_for``, the same applies to the tasks that its callers create.
         """
         _remember(place)
-        for _, context in _callers_of(self._link.current_task()):
+        for _, context in wait_for_callers(self._link.current_task()):
             with contextlib.suppress(RuntimeError):  # The caller shares this task's context.
                 context.run(_remember, place)
 
@@ -260,16 +263,13 @@ class Lock(BaseLock[_Task]):
     # Holding.
 
     @overload
-    async def acquire(self) -> Self: ...
+    def acquire(self) -> Coroutine[Any, Any, Self]: ...
 
     @overload
-    async def acquire(self, blocking: bool = ..., timeout: Seconds | None = ...) -> bool: ...  # noqa: ASYNC109 - as below
+    def acquire(self, blocking: bool = ..., timeout: Seconds | None = ...) -> Coroutine[Any, Any, bool]: ...
 
-    async def acquire(
-        self,
-        blocking: bool | None = None,
-        timeout: Seconds | None = None,  # noqa: ASYNC109 - named as in other lock libraries
-    ) -> Self | bool:
+    @introspection.mark_as_coroutine_function
+    def acquire(self, blocking: bool | None = None, timeout: Seconds | None = None) -> Coroutine[Any, Any, Self | bool]:
         """Wait until the lock is held, up to the ``wait`` with which the lock was created.
 
         An acquire that is cancelled or fails leaves the queue, and cannot obtain the lock later.
@@ -292,14 +292,23 @@ class Lock(BaseLock[_Task]):
             CapacityMismatch: If a semaphore of this name is in use with a different capacity.
             SessionLost: If the lock's session has ended.
         """
-        as_others = blocking is not None or timeout is not None
+        # This is not ``async def``, because it must see its caller before gather or shield move it to another task.
+        try:
+            task = self._link.current_task() if self._link.successor is None else asyncio.current_task()
+        except RuntimeError:  # The caller is outside the client's event loop.
+            task = None
+        return self._acquire(None if task is None else AcquireCall(task, get_frame(1)), blocking, timeout)
+
+    async def _acquire(self, call: AcquireCall | None, blocking: bool | None, wait: Seconds | None) -> Self | bool:
+        as_others = blocking is not None or wait is not None
+        path = None if call is None else call.path
         hold = self._hold
         core = hold.core
         if self._is_new and type(self) is Lock and not as_others and core.ready:
             # This is ``take`` for the usual case. A further coroutine or call is a measurable cost in a busy process.
             link = self._link
-            task = self._taker = link.current_task()
-            self._callers = _callers_of(task)
+            task = self._owner = link.current_task()
+            self._call, self._path, self._callers = call, path, wait_for_callers(task)
             self._is_new = False
             core.check_acquire(hold.name, hold.options)
             waiter = link.waiter()
@@ -318,33 +327,31 @@ class Lock(BaseLock[_Task]):
                 self._asks = False
             if hold.until_ms <= core.clock():
                 raise self._lost_at_once()
-            self._behind = _behind(task) or self._caller
-            if self._callers:
-                self._note_helper()
+            self._behind = direct_awaiter(task) or self._caller
             return self
-        wait_ms = wait_ms_of_call(blocking, timeout) if as_others else None
+        wait_ms = wait_ms_of_call(blocking, wait) if as_others else None
         if not core.ready:
             self._follow_restart()
             await self._ready(wait_ms)
         try:
             task, place = self._link.current_task(), self
             if self._others is None and self.idle and not (self.in_block or self._awaits_release):
-                self._taker = task
+                self._owner = task
             else:
-                behind = _behind(task) if not self.idle else None
+                behind = direct_awaiter(task) if not self.idle else None
                 # Reuse the place of the awaiting task, so that it gets AlreadyHeld instead of waiting for itself.
                 place = self._place(behind if self._is_of(behind) else task)
                 self._bequeath(place)
-            if not place._is_valid or place._taker is task:  # else the grant keeps its owner, and AlreadyHeld is raised
-                place._behind, place._callers = None, _callers_of(task)
+            if not place._is_valid or place._owner is task:  # else the grant keeps its owner, and AlreadyHeld is raised
+                place._behind, place._callers = None, wait_for_callers(task)
+            if not place._is_valid:
+                place._call, place._path = call, path
             try:
                 place._asks = True
                 await place.take(wait_ms)
             finally:
                 place._asks = False
-            place._behind = _behind(task) or place._caller
-            if place._callers:
-                place._note_helper()
+            place._behind = direct_awaiter(task) or place._caller
         except LockTimeout:
             if as_others:
                 return False
@@ -353,6 +360,20 @@ class Lock(BaseLock[_Task]):
             if self._others is not None:
                 self._tidy()
         return True if as_others else place
+
+    def hand_over(self) -> Self:
+        """Give up the ownership of the caller's grant without releasing it, so that another task can continue.
+
+        Returns:
+            A lock object that has only this grant. The first block on it enters without waiting, and ``release()``
+                works too. Other users of the original object keep waiting.
+
+        Raises:
+            InvalidArgument: If a block runs under the grant.
+            LockLost: If the lock has been lost.
+            NotHeld: If the lock is not held.
+        """
+        return self._hand_over(self._mine())
 
     async def release(self) -> None:
         """Release the lock. Cancelling this call does not cancel the release.
@@ -364,6 +385,8 @@ class Lock(BaseLock[_Task]):
             Unavailable: If the service could not be reached in time. The release continues in the background.
         """
         hold = self._hold
+        if self._unreported_loss is not None:
+            self._check_late_release(self._link.current_task())
         if self._others is not None:
             try:
                 await self._mine().give_up()
@@ -456,20 +479,20 @@ class Lock(BaseLock[_Task]):
         if place.in_block:
             raise AlreadyHeld(f"the lock object for {place._hold.name!r} is already in a block: create another")
         place.in_block = True
-        place._taker = task
+        place._owner = task
+        place._call = place._path = None
         has_grant = False
         try:
-            place._behind, place._callers = None, _callers_of(task)
+            place._behind, place._callers = None, wait_for_callers(task)
             if place._hold.until_ms <= place._hold.core.clock():
                 await place.take()
             has_grant = True
             place.handed_out = place._cancelled = False
-            behind = place._behind = _behind(task) or place._caller
+            behind = place._behind = direct_awaiter(task) or place._caller
             if behind is not None:
                 place._cancelling_behind = behind.cancelling()
             place._cancelling = task.cancelling()
-            frame = _getframe(1)
-            place._generator = id(frame) if frame.f_code.co_flags & inspect.CO_ASYNC_GENERATOR else 0
+            place._generator = generator_id(get_frame(1))
         except BaseException:
             place.in_block = False
             if has_grant:  # a signal handler has raised
@@ -485,7 +508,7 @@ class Lock(BaseLock[_Task]):
         place = None
         try:
             task = asyncio.current_task(self._link.loop)
-            place = self._entered_by(task, _getframe(1)) if self._others is not None else self
+            place = self._entered_by(task, get_frame(1)) if self._others is not None else self
             entered, place._task = place._task, None
             cancelled, place._cancelled = place._cancelled, False
             place._block_ends(exc_type)
@@ -495,7 +518,7 @@ class Lock(BaseLock[_Task]):
         except BaseException:
             # A signal handler has raised, perhaps before the release was sent.
             if place is None:
-                place = self._entered_by(asyncio.current_task(self._link.loop), _getframe(1))
+                place = self._entered_by(asyncio.current_task(self._link.loop), get_frame(1))
             place._task, place.in_block = None, False
             place.abandon()
             raise
@@ -521,7 +544,7 @@ class Lock(BaseLock[_Task]):
             [place for place in entered if place._generator == id(frame)]
             or [place for place in entered if place._body is task]
             or [place for place in entered if place._task is not None and place._task.done()]
-            or [place for place in entered if place._body is _behind(task)]
+            or [place for place in entered if place._body is direct_awaiter(task)]
             or (entered if len(entered) == 1 else [self])
         )
         return found[0]
@@ -589,41 +612,6 @@ class Semaphore(Lock):
         return options.capacity
 
 
-def _is_a_call_of_ours(task: _Task) -> bool:
-    """Return whether the task only runs an SDK call for a task that awaits it, as in Python 3.11's ``wait_for``."""
-    code = getattr(task.get_coro(), "cr_code", None)
-    return code is not None and code.co_filename.startswith(_OURS)
-
-
 def _remember(place: Lock) -> None:
     kept = (known for known in _own_places.get() if (other := known()) is not None and other._is_used)
     _own_places.set((weakref.ref(place), *islice(kept, _OWN_PLACES_MAX - 1)))
-
-
-def _callers_of(task: _Task | None) -> _Callers:
-    """Find the tasks for which nested calls of Python 3.11's ``wait_for`` run ``task``, innermost first.
-
-    Call this before waiting. A caller that is being cancelled cannot be found, but may still receive the result.
-    """
-    for callback, _ in getattr(task, "_callbacks", None) or ():
-        if type(callback) is partial and callback.func is _release_waiter:
-            for wakeup, context in callback.args[0]._callbacks or ():
-                if isinstance(caller := getattr(wakeup, "__self__", None), asyncio.Task):
-                    return ((caller, context), *_callers_of(caller))
-    return ()
-
-
-def _behind(task: _Task | None) -> _Task | None:
-    """Find the task that awaits ``task``, directly or by ``wait_for``, and then continues with its lock."""
-    for callback, _ in getattr(task, "_callbacks", None) or ():
-        # A callback of gather or a similar function, which does not take over the lock
-        if type(callback) is FunctionType:
-            continue
-        awaiting = [callback]
-        if type(callback) is partial and callback.func is _release_waiter:
-            awaiting = [wakeup for wakeup, _ in callback.args[0]._callbacks or ()]
-        for wakeup in awaiting:
-            waiting = getattr(wakeup, "__self__", None)
-            if isinstance(waiting, asyncio.Task):
-                return waiting
-    return None

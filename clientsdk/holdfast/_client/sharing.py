@@ -1,26 +1,39 @@
-"""Tracks the grant of each task or thread when several of them share one lock object."""
+"""Tracks the grant of each task or thread when several of them share one lock object.
+
+One rule decides which ``with`` block enters an existing grant:
+
+1. A grant belongs to the call that acquired it or awaited the acquire, and a block in that call enters it.
+2. A task that acquires a lock, starts one task with the lock object and ends has handed the grant to that task.
+3. The result of ``hand_over``, ``try_lock``, ``steal`` or a recipe's ``acquire`` belongs to the first block on it.
+4. Every other block waits for a grant of its own, even if the acquiring task has ended or its thread is reused.
+5. Any task or thread may release a grant.
+"""
 
 from __future__ import annotations
 
 from typing import Generic, Self, TypeVar
 
-Taker = TypeVar("Taker")
+from holdfast.errors import LockLost, NotHeld
+
+Owner = TypeVar("Owner")
 """A task or a thread that acquires a lock."""
 
 
-class Shared(Generic[Taker]):
-    """Gives each task or thread (a *taker*) its own *place*, which is the lock object through which it acquires.
+class Shared(Generic[Owner]):
+    """Gives each task or thread (an *owner*) its own *place*, which is the lock object through which it acquires.
 
-    The first taker uses the object itself. A taker that arrives while the object is in use gets another object with the
+    The first owner uses the object itself. An owner that arrives while the object is in use gets another object with the
     same arguments, which waits for its turn in the service like any other lock.
     """
 
-    __slots__ = ("_awaits_release", "_others", "_taker", "handed_out", "in_block")
+    __slots__ = ("_awaits_release", "_others", "_owner", "_unreported_loss", "handed_out", "in_block")
 
-    _taker: Taker | None
+    _owner: Owner | None
     """The task or thread that has acquired this object, or is about to."""
-    _others: dict[Taker, Self] | None
-    """The lock objects of the other tasks or threads, oldest first."""
+    _others: dict[Owner | Self, Self] | None
+    """The lock objects of the other tasks or threads, oldest first. One that has no owner is its own key."""
+    _unreported_loss: LockLost | NotHeld | None
+    """The error for a late release of a lost grant whose lock object has been reused or forgotten."""
     _awaits_release: bool
     """Whether the grant was ended from outside, but its task or thread has not yet called release or left its block."""
     handed_out: bool
@@ -36,21 +49,31 @@ class Shared(Generic[Taker]):
 
     # Provided by the subclasses.
 
-    def _has_ended(self, taker: Taker) -> bool:
+    def _has_ended(self, owner: Owner) -> bool:
         raise NotImplementedError
 
-    def _is_of(self, taker: Taker | None) -> bool:
-        """Return whether the task or thread ``taker`` acquires through this very object, rather than through a copy."""
-        return self._taker is taker
+    def _is_of(self, owner: Owner | None) -> bool:
+        """Return whether the task or thread ``owner`` acquires through this very object, rather than through a copy."""
+        return self._owner is owner
 
     @property
     def _is_orphaned(self) -> bool:
         """Whether every task or thread that uses this object itself has ended."""
-        return self._taker is None or self._has_ended(self._taker)
+        return self._owner is None or self._has_ended(self._owner)
 
     def _inherited(self) -> list[Self]:
         """Return the lock objects that the calling task has inherited from the tasks that created it, newest first."""
         return []
+
+    def _may_enter(self, place: Self, owner: Owner) -> bool:
+        """Return whether the running call, which ``owner`` runs, has the grant in ``place`` by rule 1 or 2."""
+        raise NotImplementedError
+
+    def _not_held(self) -> LockLost | NotHeld:
+        raise NotImplementedError
+
+    def _forget_owner(self) -> None:
+        self._owner = None
 
     def _another(self) -> Self:
         """Return an unused lock with the same arguments and callbacks."""
@@ -75,9 +98,9 @@ class Shared(Generic[Taker]):
     # The state of one place.
 
     @property
-    def _is_left(self) -> bool:
-        """Whether the lock has no running task or thread that is responsible for releasing it."""
-        return self.handed_out or self._taker is None or self._has_ended(self._taker)
+    def _admits_first_block(self) -> bool:
+        """Whether rule 3 applies to this object."""
+        return self.handed_out
 
     @property
     def _is_used(self) -> bool:
@@ -96,11 +119,6 @@ class Shared(Generic[Taker]):
         """Whether this object itself has a grant that its task or thread has not released. The grant may have ended."""
         return self._is_granted or (self._awaits_release and not self._is_orphaned)
 
-    @property
-    def _may_be_entered(self) -> bool:
-        """Whether any task or thread may enter the lock without acquiring it."""
-        return self._is_left and self._is_valid and not self.in_block
-
     # Choosing a place.
 
     @property
@@ -108,18 +126,18 @@ class Shared(Generic[Taker]):
         """This lock object and its copies for other tasks or threads, oldest first."""
         return (self, *(self._others or {}).values())
 
-    def _of(self, taker: Taker | None) -> Self:
-        """Return the lock object that the task or thread ``taker`` uses. If it has none, prefer one that has a
+    def _of(self, owner: Owner | None) -> Self:
+        """Return the lock object that the task or thread ``owner`` uses. If it has none, prefer one that has a
         grant."""
         others = self._others
         if not others:
             return self
-        if taker is not None and taker in others:
-            return others[taker]
-        if taker is not None and self._taker is taker:
+        if owner is not None and owner in others:
+            return others[owner]
+        if owner is not None and self._owner is owner:
             return self
         places = (self, *reversed(others.values()))
-        own = [place for place in places if place._is_of(taker)]
+        own = [place for place in places if place._is_of(owner)]
         granted = [place for place in places if place._has_grant]
         own = [place for place in own if place in granted] or own
         found = own or [place for place in self._inherited() if place in granted] or granted
@@ -127,43 +145,78 @@ class Shared(Generic[Taker]):
             return found[0]
         return places[1] if self.idle else self
 
-    def _place(self, taker: Taker | None) -> Self:
-        """Return the lock object through which the task or thread ``taker`` acquires."""
+    def _place(self, owner: Owner | None) -> Self:
+        """Return the lock object through which the task or thread ``owner`` acquires."""
         others = self._others
-        if others and taker is not None and taker in others:
-            return others[taker]
-        if taker is None or self._is_of(taker) or not self._is_used:
-            self._taker = taker
+        if others and owner is not None and owner in others:
+            return others[owner]
+        if owner is None or self._is_of(owner) or not self._is_used:
+            if not self._is_of(owner):
+                self._keep_loss_of(self)
+            self._owner = owner
             return self
-        return self._new_place(taker)
+        return self._new_place(owner)
 
-    def _new_place(self, taker: Taker) -> Self:
+    def _new_place(self, owner: Owner) -> Self:
         if self._others is None:
             self._others = {}
-        place = self._others[taker] = self._another()
-        place._taker = taker
+        place = self._others[owner] = self._another()
+        place._owner = owner
         return place
 
-    def _entrance(self, taker: Taker) -> Self:
-        """Return the lock object to use for a ``with`` block of the task or thread ``taker``.
+    def _entrance(self, owner: Owner) -> Self:
+        """Return the lock object to use for a ``with`` block of the task or thread ``owner``.
 
-        That is its own object, a held one that has no owner, or one through which it can acquire.
+        That is one whose grant the block may enter, or else one through which it can acquire.
         """
-        others = self._others or {}
-        for place in self._places:
-            if place._is_of(taker) and place._is_used:
-                return place
-        if self._may_be_entered:
-            self._taker = taker
+        if self._admits_first_block and self._is_valid and not self.in_block:
+            self._owner = owner
             return self
-        for before, other in others.items():
-            if other._may_be_entered:
-                other._taker = taker
-                others[taker] = others.pop(before)
-                return other
-        return self._place(taker)
+        places, listed = self._places, (self._others or {}).get(owner)
+        own = [place for place in places if place._is_of(owner) or place is listed]
+        for place in own:
+            if place.in_block:
+                return place
+        grants = [place for place in own if place._has_grant]
+        others = [place for place in places if place._is_valid and not place.in_block and place not in own]
+        found = next((place for place in grants + others if self._may_enter(place, owner)), None)
+        for place in grants:
+            self._assign(place, None)
+        if found is None:
+            return self._place(owner)
+        self._assign(found, owner)
+        return found
+
+    def _assign(self, place: Self, owner: Owner | None) -> None:
+        """Give a lock object to another task or thread. With None, it only waits to be released."""
+        place._forget_owner()
+        place._owner = owner
+        if self._others:
+            kept = {other if key is owner else key: other for key, other in self._others.items() if other is not place}
+            if place is not self:
+                kept[place if owner is None else owner] = place
+            self._others = kept
 
     def _tidy(self) -> None:
         """Forget the copies of this lock object that no task or thread uses any more."""
         if self._others:
-            self._others = {taker: other for taker, other in self._others.items() if other._is_used} or None
+            kept = {}
+            for owner, other in self._others.items():
+                if other._is_used:
+                    kept[owner] = other
+                else:
+                    self._keep_loss_of(other)
+            self._others = kept or None
+
+    # Late releases.
+
+    def _keep_loss_of(self, place: Self) -> None:
+        if place._is_granted or place._awaits_release:
+            self._unreported_loss = place._not_held()
+
+    def _check_late_release(self, owner: Owner | None) -> None:
+        """Raise if the release of a lost grant, which was left to ``owner``, would end another caller's block."""
+        place = self._of(owner)
+        if self._unreported_loss is not None and place.in_block and not place._is_of(owner):
+            loss, self._unreported_loss = self._unreported_loss, None
+            raise loss

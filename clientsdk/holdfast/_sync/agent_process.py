@@ -107,9 +107,9 @@ class AgentProcess(ProcessClient):
         if agent is not None and not agent.core.closed and agent.core.keeps_alive:
             agent.run(agent.farewell())
 
-    def look_after(self, link: ThreadLink, lock: BaseLock[Any], taker: threading.Thread | None) -> None:
+    def look_after(self, link: ThreadLink, lock: BaseLock[Any], owner: threading.Thread | None) -> None:
         if not sys.is_finalizing():  # Otherwise the agent sees the end of the process.
-            link.core.after(0.0, partial(self._look_after, link, lock, taker))
+            link.core.after(0.0, partial(self._look_after, link, lock, owner))
 
     def notice_expiry(self, link: ThreadLink, hold: BackendHold) -> None:
         if link is self._agent and hold.until_ms:

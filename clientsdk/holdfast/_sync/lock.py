@@ -6,7 +6,6 @@ from __future__ import annotations
 import threading
 from collections.abc import Callable, Coroutine
 from functools import partial
-from sys import _getframe
 from types import FrameType, TracebackType
 from typing import Any, ParamSpec, Self, TypeVar, overload
 
@@ -16,6 +15,7 @@ from holdfast._sync.process import ProcessClient, ThreadLink
 from holdfast._util.arguments import Seconds, wait_ms_of_call
 from holdfast._util.blocks import Block, watch_block, watched
 from holdfast._util.clock import boottime_ms
+from holdfast._util.introspection import CallPath, call_path, continues_call, current_job, get_frame, is_context_manager
 from holdfast._util.process_id import this_process
 from holdfast.core.backend import BackendHold
 from holdfast.core.lock import IDLE, SessionOfLocks
@@ -35,7 +35,8 @@ class Lock(BaseLock[threading.Thread]):
     block raises ``LockLost``.
 
     Threads can share one lock object. Each waits for its turn, and the object's properties describe the calling
-    thread's own grant.
+    thread's own grant. The call that has acquired the lock can enter ``with`` without a new request. To let another
+    thread do so, give it the result of :meth:`hand_over`.
     """
 
     _public_module = "holdfast.sync"
@@ -46,6 +47,8 @@ class Lock(BaseLock[threading.Thread]):
     _ends_when_dropped = False
     """Whether the lock was entered by an ``ExitStack`` or another context manager, which keeps it until its own
     exit."""
+    _job: object = None
+    """The job for which the owner uses this object, if the owner is a pool thread."""
     _grants = 0
     """The number of times that the lock was acquired through this object."""
     _is_given_up = False
@@ -59,7 +62,7 @@ class Lock(BaseLock[threading.Thread]):
         self._process = process
         self._session = session
         self._max_hold_ms = max_hold_ms
-        self._owner = this_process()
+        self._process_marker = this_process()
         """The marker of the process to which the grants of this object belong."""
         self._restarts = process.restarts
         self._sharing = threading.RLock()
@@ -71,7 +74,7 @@ class Lock(BaseLock[threading.Thread]):
 
     def _release_when_orphaned(self) -> None:
         has_ended = self.in_block and self._ends_when_dropped  # its wrapper was interrupted, or has been dropped
-        self._process.look_after(self._link, self, None if has_ended else self._taker)
+        self._process.look_after(self._link, self, None if has_ended else self._owner)
 
     def _expire_unseen(self) -> None:
         self._process.notice_expiry(self._link, self._hold)
@@ -83,9 +86,9 @@ class Lock(BaseLock[threading.Thread]):
         child."""
         if self._link is self._process.link or self._remaining():
             return
-        is_forked = self._owner != this_process()
+        is_forked = self._process_marker != this_process()
         if is_forked:
-            self._owner, self._sharing = this_process(), threading.RLock()
+            self._process_marker, self._sharing = this_process(), threading.RLock()
         with self._sharing:
             is_left_over = self._is_left_over
             if is_forked or is_left_over or not any(place._is_used for place in self._places):
@@ -142,8 +145,19 @@ class Lock(BaseLock[threading.Thread]):
 
     # Threads that share the object.
 
-    def _has_ended(self, taker: threading.Thread) -> bool:
-        return not taker.is_alive()
+    def _has_ended(self, owner: threading.Thread) -> bool:
+        return not owner.is_alive()
+
+    def _may_enter(self, place: Self, owner: threading.Thread) -> bool:
+        if place._owner is not owner:
+            return False
+        return place.handed_out or place._path is None or continues_call(place._path, (self, place))
+
+    def _disown_earlier_jobs(self, thread: threading.Thread, job: object) -> None:
+        """Take from a pool thread the lock objects that it has used for other jobs."""
+        for place in self._places:
+            if place._owner is thread and place._job != job:
+                self._assign(place, None)
 
     def _another(self) -> Self:
         return super()._another()._bind(self._process, self._session, self._max_hold_ms)
@@ -158,7 +172,9 @@ class Lock(BaseLock[threading.Thread]):
         if not self._others:
             return self
         with self._sharing:
-            return self._of(threading.current_thread())
+            place = self._of(threading.current_thread())
+            is_stale = place._job is not None and not place._is_used and place._job != current_job()
+            return self._of(None) if is_stale else place
 
     # Losses.
 
@@ -245,26 +261,30 @@ class Lock(BaseLock[threading.Thread]):
             CapacityMismatch: If a semaphore of this name is in use with a different capacity.
             SessionLost: If the lock's session has ended.
         """
+        path = call_path(get_frame().f_back or get_frame())  # A raw thread may have no other frame.
         if blocking is None and timeout is None:
-            return self._acquire(None)
+            return self._acquire(None, path)
         try:
-            self._acquire(wait_ms_of_call(blocking, timeout))
+            self._acquire(wait_ms_of_call(blocking, timeout), path)
         except LockTimeout:
             return False
         return True
 
-    def _acquire(self, wait_ms: int | None) -> Self:
+    def _acquire(self, wait_ms: int | None, path: CallPath) -> Self:
         link = self._process.link
         if self._link is not link:
             self._follow_link()
-        place = None
+        place, thread, job = None, threading.current_thread(), current_job()
         try:
             with self._sharing:
-                if self._taker is None and self._others is None and self._hold.state is IDLE and not self.in_block:
-                    self._taker = threading.current_thread()
+                if self._owner is None and self._others is None and self._hold.state is IDLE and not self.in_block:
+                    self._owner = thread
                     place = self
                 else:
-                    place = self._place(threading.current_thread())
+                    self._disown_earlier_jobs(thread, job)
+                    place = self._place(thread)
+                if not place._remaining():  # else the grant keeps its call, and AlreadyHeld is raised
+                    place._path, place._job = path, job
                 place._asks = True
             place._acquire_here(wait_ms, link)
         except BaseException as error:
@@ -324,6 +344,22 @@ class Lock(BaseLock[threading.Thread]):
 
     # Holding and releasing.
 
+    def hand_over(self) -> Self:
+        """Give up the ownership of the caller's grant without releasing it, so that another thread can continue.
+
+        Returns:
+            A lock object that has only this grant. The first block on it enters without waiting, and ``release()``
+                works too. Other users of the original object keep waiting.
+
+        Raises:
+            InvalidArgument: If a block runs under the grant.
+            LockLost: If the lock has been lost.
+            NotHeld: If the lock is not held.
+        """
+        mine = self._mine()
+        with self._sharing:
+            return self._hand_over(mine)
+
     def release(self) -> None:
         """Release the lock. Interrupting this call does not cancel the release.
 
@@ -333,6 +369,9 @@ class Lock(BaseLock[threading.Thread]):
             OutcomeUnknown: If no response arrived in time. The release continues in the background.
             Unavailable: If the service could not be reached in time. The release continues in the background.
         """
+        if self._unreported_loss is not None:
+            with self._sharing:
+                self._check_late_release(threading.current_thread())
         self._end_grant(type(self).give_up)
 
     def _end_grant(self, step: Callable[[Self], Coroutine[Any, Any, None]]) -> None:
@@ -341,7 +380,7 @@ class Lock(BaseLock[threading.Thread]):
         try:
             is_plain = self._others is None and self._link is self._process.link
             place = self if is_plain else self._mine()
-            before = (place._taker, place._grants)
+            before = (place._owner, place._grants)
             (self._link.run if is_plain else place._run)(step(place))
         except BaseException:
             place = self._mine() if place is None else place
@@ -356,7 +395,7 @@ class Lock(BaseLock[threading.Thread]):
     def _is_reused_since(self, before: tuple[threading.Thread | None, int] | None) -> bool:
         """Return whether a call is acquiring through this object, or has done so since the state ``before`` was
         read."""
-        return self._asks or before not in (None, (self._taker, self._grants))
+        return self._asks or before not in (None, (self._owner, self._grants))
 
     def renew(self) -> None:
         """Renew the lease now. This is only needed for a lock that was created with ``renew=False``.
@@ -432,21 +471,24 @@ class Lock(BaseLock[threading.Thread]):
         if self._link is not link:
             self._follow_link()
         place, entered, asks = self, False, False
+        thread, job = threading.current_thread(), current_job()
         try:
             with self._sharing:
                 is_unused = self.idle and not (self.in_block or self._awaits_release)
                 if is_unused and self._others is None:
-                    self._taker = threading.current_thread()
+                    self._owner = thread
                 else:
-                    place = self._entrance(threading.current_thread())
+                    self._disown_earlier_jobs(thread, job)
+                    place = self._entrance(thread)
                 if place.in_block:
                     raise AlreadyHeld(f"the lock object for {place._hold.name!r} is already in a block: create another")
                 # Set first: a lock that is lost later is released at the end of the block, not acquired again.
                 entered = place.in_block = True
+                place._path, place._job = None, job
             if block is not None:
                 block.clean_up = place._end_interrupted_block
             place._block = block
-            place._ends_when_dropped = block is None and _getframe(1).f_code.co_name in ("__enter__", "enter_context")
+            place._ends_when_dropped = block is None and is_context_manager(get_frame(1))
             place.handed_out = False
             if place._hold.state is IDLE or not place._remaining():
                 asks = place._asks = True
@@ -466,12 +508,12 @@ class Lock(BaseLock[threading.Thread]):
         place = before = None
         try:
             is_plain = self._others is None and self._link is self._process.link
-            place = self if is_plain else self._entered_by(_getframe(1))
-            before, place._block = (place._taker, place._grants), None
+            place = self if is_plain else self._entered_by(get_frame(1))
+            before, place._block = (place._owner, place._grants), None
             place._block_ends(kind)
             lost = (self._link.run if is_plain else place._run)(place.leave())
         except BaseException:
-            place = self._entered_by(_getframe(1)) if place is None else place
+            place = self._entered_by(get_frame(1)) if place is None else place
             if not place._is_reused_since(before):
                 place._end_interrupted_block()
             raise
@@ -495,7 +537,7 @@ class Lock(BaseLock[threading.Thread]):
     def _end_interrupted_block(self) -> None:
         """Release this object's grant without waiting, because its block has ended without completing :meth:`leave`."""
         try:
-            if self._owner == this_process():  # else the grant is the parent's
+            if self._process_marker == this_process():  # else the grant is the parent's
                 self._take_back(self)
         finally:
             self._block, self.in_block = None, False

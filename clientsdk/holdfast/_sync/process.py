@@ -198,16 +198,16 @@ class ProcessClient:
         with suppress(HoldfastError):
             link.run(link.close())
 
-    def look_after(self, link: ThreadLink, lock: BaseLock[Any], taker: threading.Thread | None) -> None:
-        """Release a lock whose object was dropped, once the thread ``taker`` has ended and can no longer rely on it."""
+    def look_after(self, link: ThreadLink, lock: BaseLock[Any], owner: threading.Thread | None) -> None:
+        """Release a lock whose object was dropped, once the thread ``owner`` has ended and can no longer rely on it."""
         if link is self._link:
-            link.soon(partial(self._look_after, link, lock, taker))
+            link.soon(partial(self._look_after, link, lock, owner))
 
-    def _look_after(self, link: ThreadLink, lock: BaseLock[Any], taker: threading.Thread | None) -> None:
+    def _look_after(self, link: ThreadLink, lock: BaseLock[Any], owner: threading.Thread | None) -> None:
         if not lock._remaining():
             lock.abandon()
-        elif taker is not None and taker.is_alive():
-            link.core.after(LOOK_MS, partial(self._look_after, link, lock, taker))
+        elif owner is not None and owner.is_alive():
+            link.core.after(LOOK_MS, partial(self._look_after, link, lock, owner))
         else:
             lock.abandon()
             link.call_back(_warn_of_lost_object, lock._hold.name)

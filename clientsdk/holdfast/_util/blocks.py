@@ -24,14 +24,11 @@ import threading
 import weakref
 from collections.abc import Callable
 from functools import partial
-from opcode import opmap
-from sys import _getframe
 from typing import Final, TypeVar, cast
 
-Exit = TypeVar("Exit", bound=Callable[..., object])
+from holdfast._util.introspection import get_frame, starts_with_statement
 
-_WITH: Final = frozenset(opmap[name] for name in ("BEFORE_WITH", "LOAD_SPECIAL") if name in opmap)
-"""The opcodes with which a ``with`` statement looks up ``__exit__``, before and since Python 3.14."""
+Exit = TypeVar("Exit", bound=Callable[..., object])
 
 _thread: Final = threading.local()
 """Thread-local state. Its ``block`` attribute is for the ``with`` statement that is about to call ``__enter__``."""
@@ -58,8 +55,8 @@ class _WatchedExit:
             return self._exit
         # Do not use a bound method, which Python drops before the call. No frame or traceback refers to this partial.
         bound = partial(self._exit, manager)
-        frame = _getframe(1)
-        if frame.f_code.co_code[frame.f_lasti] in _WITH:
+        frame = get_frame(1)
+        if starts_with_statement(frame):
             block = Block(bound, _statement_ended)
             block.frame_id = id(frame)
             _thread.block = block
@@ -88,5 +85,5 @@ def watch_block(manager: object, clean_up: Callable[[], object] | None = None) -
 
 def _statement_ended(block: Block) -> None:
     # The garbage collector clears weak references before it closes a generator, whose block has not ended yet.
-    if hasattr(block, "clean_up") and id(_getframe().f_back) == block.frame_id:
+    if hasattr(block, "clean_up") and id(get_frame().f_back) == block.frame_id:
         block.clean_up()

@@ -57,31 +57,35 @@ class RecipeSteps(BaseLock[Any], Recipe):
 
     # One place for each grant.
 
-    def _of(self, taker: Any) -> Self:
-        """Return the lock object that the task or thread ``taker`` uses.
+    @property
+    def _admits_first_block(self) -> bool:
+        return not self._asks  # Only the result of an acquire has a grant in the object itself.
+
+    def _of(self, owner: Any) -> Self:
+        """Return the lock object that the task or thread ``owner`` uses.
 
         If it has none, return this object if it has a grant, or else the only other object with a grant. If the choice
         is ambiguous, return this object.
         """
         places = self._places
-        own = [place for place in places if place._is_of(taker)]
+        own = [place for place in places if place._is_of(owner)]
         found = [place for place in own if place._is_used] or ([self] if self._has_grant else own[-1:])
         found = found or [place for place in places if place._has_grant] or [places[-1]]
         return found[0] if len(found) == 1 else self
 
-    def _place(self, taker: Any) -> Self:
+    def _place(self, owner: Any) -> Self:
         places, replaced = self._places, []
         for place in places:
-            is_own = place._is_of(taker)
+            is_own = place._is_of(owner)
             if is_own and (place.in_block or place._is_taking or place._is_valid):
                 return place
             if place._has_grant and (is_own or not place._is_used):
                 replaced.append(place)
         is_alone = all(place in replaced or not place._is_used for place in places)
-        previous = self._of(taker)
+        previous = self._of(owner)
         # Ended grants are remembered only while they overlap with others: see _tidy.
-        self._others = {} if is_alone else {key: each for key, each in (self._others or {}).items() if key is not taker}
-        place = self._new_place(taker)
+        self._others = {} if is_alone else {key: each for key, each in (self._others or {}).items() if key is not owner}
+        place = self._new_place(owner)
         place._replaced = replaced
         if is_alone:
             # The program may have obtained ``lost`` before this acquire.
@@ -96,8 +100,8 @@ class RecipeSteps(BaseLock[Any], Recipe):
         """
         latest = self._places[-1]
         self._others = {
-            taker: place
-            for taker, place in (self._others or {}).items()
+            owner: place
+            for owner, place in (self._others or {}).items()
             if place is latest or place._is_used or not place._is_orphaned
         }
 

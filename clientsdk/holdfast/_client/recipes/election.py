@@ -53,7 +53,7 @@ class LeadershipSteps(Campaigning, RecipeSteps):
 
     async def leave(self, *, lost_for_certain: bool = False) -> LockLost | NotHeld | None:
         # A thread's steps may run in another thread. A task's steps run in the thread that leaves the block.
-        thread = self._taker if isinstance(self._taker, threading.Thread) else threading.current_thread()
+        thread = self._owner if isinstance(self._owner, threading.Thread) else threading.current_thread()
         self._resign_later(thread.ident)
         return await super().leave(lost_for_certain=lost_for_certain)
 

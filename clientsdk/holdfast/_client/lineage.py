@@ -1,0 +1,70 @@
+"""Records which call has acquired a grant, which tasks await that call, and which tasks it has started since."""
+
+from __future__ import annotations
+
+import asyncio
+import weakref
+from collections.abc import Collection
+from contextvars import ContextVar
+from itertools import count
+from types import FrameType
+from typing import Final
+
+from holdfast._util import introspection
+from holdfast._util.introspection import CallPath, Task, call_path
+
+ANCESTORS_MAX: Final = 16
+"""The most ancestors whose acquires a task remembers, and the most awaiting tasks that an acquire remembers."""
+
+_Awaiters = list[tuple[weakref.ref[Task], CallPath]]
+_lineage: Final[ContextVar[tuple[tuple[weakref.ref[Task], int, _Awaiters], ...]]] = ContextVar(
+    "holdfast lineage", default=()
+)
+"""The number of the latest acquire of this task, and of each ancestor when it started this task, nearest first."""
+_numbers: Final = count()
+
+
+class AcquireCall:
+    """A call of ``acquire()``. The calling task may leave the coroutine to another one, as with ``asyncio.gather``."""
+
+    __slots__ = ("_awaiters", "_number", "path", "task")
+
+    def __init__(self, task: Task, frame: FrameType) -> None:
+        self.task = task
+        self.path = call_path(frame, task)
+        self._number = next(_numbers)
+        lineage = _lineage.get()
+        if lineage and lineage[0][0]() is task:
+            self._awaiters, ancestors = lineage[0][2], lineage[1:]
+        else:
+            self._awaiters, ancestors = _awaiters_of(task), lineage[:ANCESTORS_MAX]
+        _lineage.set(((weakref.ref(task), self._number, self._awaiters), *ancestors))
+
+    def has_started(self, task: Task) -> bool:
+        """Return whether ``task`` descends from the calling task, and was started after this call."""
+        lineage = introspection.context_of(task).get(_lineage, ())
+        return task is not self.task and any(each() is self.task and last >= self._number for each, last, _ in lineage)
+
+    def recipients(self, locks: Collection[object]) -> list[Task]:
+        """Return the running tasks that were started after this call and were given one of the lock objects."""
+        started = filter(self.has_started, asyncio.all_tasks())
+        return [task for task in started if introspection.was_started_with(task, locks)]
+
+    def has_returned_to(self, task: Task, locks: Collection[object]) -> bool:
+        """Return whether the calling task has ended, and the running function of ``task`` had awaited it."""
+        if not self.task.done():
+            return False
+        for reference, path in self._awaiters:
+            awaiter = reference()
+            if awaiter is not None and not awaiter.done():
+                return awaiter is task and introspection.continues_call(path, locks, task)
+        return False
+
+
+def _awaiters_of(task: Task) -> _Awaiters:
+    """Return the task that awaits ``task``, the task that awaits that one, and so on."""
+    found: _Awaiters = []
+    while len(found) < ANCESTORS_MAX and (awaiter := next(introspection.awaiters(task), None)) is not None:
+        found.append((weakref.ref(awaiter), introspection.suspended_path(awaiter)))
+        task = awaiter
+    return found
