@@ -605,7 +605,7 @@ async def test_lock_delay_keeps_a_lock_unavailable_after_it_expires(
         ({"name": "a", "wait": 86_401}, InvalidArgument),
         ({"name": "a", "metadata": b"x" * 1025}, InvalidArgument),
         ({"name": "a", "lock_delay": 61}, InvalidArgument),
-        ({"name": "a", "reentrant": True}, InvalidArgument),
+        ({"name": "{a}", "reentrant": True, "tree": True}, InvalidArgument),
     ],
 )
 async def test_out_of_range_arguments_are_rejected_before_sending(

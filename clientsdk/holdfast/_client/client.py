@@ -20,6 +20,7 @@ from holdfast._client.recipes.claims import Claim
 from holdfast._client.recipes.election import Election, Terms, step_down
 from holdfast._client.recipes.lock_set import Contended, LockSet
 from holdfast._client.recipes.once import Once
+from holdfast._client.reentrant import ReentrantLock
 from holdfast._client.reprs import client_repr
 from holdfast._client.session import Session
 from holdfast._client.watch import Watching
@@ -144,7 +145,8 @@ class Client:
             metadata: Up to 1 KiB of data, which other clients see when they inspect the lock.
             lock_delay: The number of seconds, at most 60, for which the name stays closed if the lease expires.
             session: The session whose lease covers the lock. With a session, ``ttl`` and ``renew`` are ignored.
-            reentrant: Whether the session may hold the lock several times. This requires a session.
+            reentrant: Whether the task that holds the lock may acquire it again, also through another reentrant lock
+                object of this client. With a session, every user of the session may.
             renew: Whether the client renews the lease automatically. If false, call :meth:`Lock.renew` yourself.
             tree: Whether the lock also conflicts with the tree locks above and below its name. The name must have a
                 ``{tag}``.
@@ -184,7 +186,9 @@ class Client:
             tree,
             release,
         )
-        return lock if max_duration is None else lock._limited_to(max_duration)
+        if max_duration is not None:
+            lock._limited_to(max_duration)
+        return ReentrantLock.wrap(lock, self) if reentrant else lock
 
     async def try_lock(
         self,
@@ -210,7 +214,8 @@ class Client:
             metadata: Up to 1 KiB of data, which other clients see when they inspect the lock.
             lock_delay: The number of seconds, at most 60, for which the name stays closed if the lease expires.
             session: The session whose lease covers the lock. With a session, ``ttl`` and ``renew`` are ignored.
-            reentrant: Whether the session may hold the lock several times. This requires a session.
+            reentrant: Whether the task that holds the lock may acquire it again, also through another reentrant lock
+                object of this client. With a session, every user of the session may.
             renew: Whether the client renews the lease automatically. If false, call :meth:`Lock.renew` yourself.
             tree: Whether the lock also conflicts with the tree locks above and below its name. The name must have a
                 ``{tag}``.

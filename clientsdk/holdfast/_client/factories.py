@@ -25,7 +25,6 @@ from holdfast._util.arguments import (
     whole_of,
 )
 from holdfast.core.session import SessionCore
-from holdfast.errors import InvalidArgument
 from holdfast.protocol.frames import Options
 from holdfast.protocol.names import check_name
 
@@ -42,8 +41,8 @@ def new_lock(
     lock_delay: Seconds, session: SessionCore | None, reentrant: bool, renew: bool, tree: bool, release: Release,
 ) -> L:  # fmt: skip
     """Create a lock. With a session, ``ttl`` and ``renew`` are ignored."""
-    if reentrant and session is None:
-        raise InvalidArgument("reentrant=True needs a session, because only a session can hold a name several times")
+    if reentrant and session is None and not tree:
+        reentrant = False  # The client counts the levels, and the service sees an ordinary lock.
     check_name(name)
     ttl_ms = ttl_ms_of(ttl) if session is None else session.ttl_ms
     options = None

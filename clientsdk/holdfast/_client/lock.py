@@ -487,20 +487,24 @@ class Lock(BaseLock[_Task]):
             if place._hold.until_ms <= place._hold.core.clock():
                 await place.take()
             has_grant = True
-            place.handed_out = place._cancelled = False
-            behind = place._behind = direct_awaiter(task) or place._caller
-            if behind is not None:
-                place._cancelling_behind = behind.cancelling()
-            place._cancelling = task.cancelling()
             place._generator = generator_id(get_frame(1))
+            place._begin_block(task)
         except BaseException:
-            place.in_block = False
+            place._task, place.in_block = None, False
             if has_grant:  # a signal handler has raised
                 place.abandon()
             self._tidy()
             raise
-        place._task = task
         return place
+
+    def _begin_block(self, task: _Task) -> None:
+        """Make a loss cancel ``task``."""
+        self.handed_out = self._cancelled = False
+        behind = self._behind = direct_awaiter(task) or self._caller
+        if behind is not None:
+            self._cancelling_behind = behind.cancelling()
+        self._cancelling = task.cancelling()
+        self._task = task
 
     async def __aexit__(
         self, exc_type: type[BaseException] | None, exc: BaseException | None, traceback: TracebackType | None
@@ -524,12 +528,18 @@ class Lock(BaseLock[_Task]):
             raise
         if self._others is not None:
             self._tidy()
-        if lost is None:
-            return
+        if lost is not None:
+            place._raise_loss(lost, exc, entered, cancelled=cancelled)
+
+    def _raise_loss(
+        self, lost: Exception, exc: BaseException | None, entered: _Task | None, *, cancelled: bool
+    ) -> None:
+        """Raise ``lost`` at the end of the block that the task ``entered`` began, unless ``exc`` takes precedence."""
         if cancelled:
+            task = asyncio.current_task(self._link.loop)
             assert task is not None
-            cancelled_by_others = task.uncancel() > (place._cancelling if task is entered else place._cancelling_behind)
-            if exc is not None and (cancelled_by_others or exc_type is not asyncio.CancelledError):
+            cancelled_by_others = task.uncancel() > (self._cancelling if task is entered else self._cancelling_behind)
+            if exc is not None and (cancelled_by_others or type(exc) is not asyncio.CancelledError):
                 # The task was also cancelled from elsewhere, or the body raised its own error. Let that propagate.
                 return
         elif exc is not None:

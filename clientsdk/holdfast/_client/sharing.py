@@ -22,8 +22,8 @@ Owner = TypeVar("Owner")
 class Shared(Generic[Owner]):
     """Gives each task or thread (an *owner*) its own *place*, which is the lock object through which it acquires.
 
-    The first owner uses the object itself. An owner that arrives while the object is in use gets another object with the
-    same arguments, which waits for its turn in the service like any other lock.
+    The first owner uses the object itself. An owner that arrives while the object is in use gets another object with
+    the same arguments, which waits for its turn in the service like any other lock.
     """
 
     __slots__ = ("_awaits_release", "_others", "_owner", "_unreported_loss", "handed_out", "in_block")
@@ -54,7 +54,7 @@ class Shared(Generic[Owner]):
 
     def _is_of(self, owner: Owner | None) -> bool:
         """Return whether the task or thread ``owner`` acquires through this very object, rather than through a copy."""
-        return self._owner is owner
+        return owner is not None and self._owner is owner
 
     @property
     def _is_orphaned(self) -> bool:

@@ -24,6 +24,7 @@ from holdfast.protocol.limits import LIST_PAGE_MAX
 
 from .lock import Lock
 from .recipes import Claim, Election, LockSet, Once
+from .reentrant import ReentrantLock
 from .session import Session
 from .watch import Watching
 
@@ -145,7 +146,8 @@ class Client:
             metadata: Up to 1 KiB of data, which other clients see when they inspect the lock.
             lock_delay: The number of seconds, at most 60, for which the name stays closed if the lease expires.
             session: The session whose lease covers the lock. With a session, ``ttl`` and ``renew`` are ignored.
-            reentrant: Whether the session may hold the lock several times. This requires a session.
+            reentrant: Whether the thread that holds the lock may acquire it again, also through another reentrant lock
+                object of this client. With a session, every user of the session may.
             renew: Whether the client renews the lease automatically. If false, call :meth:`Lock.renew` yourself.
             tree: Whether the lock also conflicts with the tree locks above and below its name. The name must have a
                 ``{tag}``.
@@ -181,7 +183,8 @@ class Client:
         )
         if max_duration is not None:
             lock._limited_to(max_duration)
-        return lock._bind(holder, None, max_hold_ms)
+        lock._bind(holder, None, max_hold_ms)
+        return ReentrantLock.wrap(lock, holder) if reentrant else lock
 
     def try_lock(
         self,
@@ -208,7 +211,8 @@ class Client:
             metadata: Up to 1 KiB of data, which other clients see when they inspect the lock.
             lock_delay: The number of seconds, at most 60, for which the name stays closed if the lease expires.
             session: The session whose lease covers the lock. With a session, ``ttl`` and ``renew`` are ignored.
-            reentrant: Whether the session may hold the lock several times. This requires a session.
+            reentrant: Whether the thread that holds the lock may acquire it again, also through another reentrant lock
+                object of this client. With a session, every user of the session may.
             renew: Whether the client renews the lease automatically. If false, call :meth:`Lock.renew` yourself.
             tree: Whether the lock also conflicts with the tree locks above and below its name. The name must have a
                 ``{tag}``.

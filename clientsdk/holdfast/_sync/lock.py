@@ -173,7 +173,7 @@ class Lock(BaseLock[threading.Thread]):
             return self
         with self._sharing:
             place = self._of(threading.current_thread())
-            is_stale = place._job is not None and not place._is_used and place._job != current_job()
+            is_stale = place._job is not None and not place._has_grant and place._job != current_job()
             return self._of(None) if is_stale else place
 
     # Losses.
@@ -270,7 +270,7 @@ class Lock(BaseLock[threading.Thread]):
             return False
         return True
 
-    def _acquire(self, wait_ms: int | None, path: CallPath) -> Self:
+    def _acquire(self, wait_ms: int | None, path: CallPath | None) -> Self:
         link = self._process.link
         if self._link is not link:
             self._follow_link()

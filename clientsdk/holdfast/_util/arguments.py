@@ -8,6 +8,7 @@ from datetime import timedelta
 from operator import index
 from typing import Final, Literal
 
+from holdfast._util.introspection import program_stack_level
 from holdfast.errors import InvalidArgument
 from holdfast.protocol.agent import MAX_HOLD_MS_MAX
 from holdfast.protocol.frames import Mode, Options
@@ -50,10 +51,7 @@ _TTL_S_MAX: Final = TTL_MS_MAX / 1000
 
 def warn(text: str) -> None:
     """Issue a warning that points at the line which called the SDK, however deep inside the SDK it is detected."""
-    level, frame = 1, sys._getframe()
-    while frame.f_back is not None and frame.f_globals.get("__name__", "").partition(".")[0] == "holdfast":
-        level, frame = level + 1, frame.f_back
-    warnings.warn(text, stacklevel=level)
+    warnings.warn(text, stacklevel=program_stack_level())
 
 
 def is_lazy(release: Release) -> bool:

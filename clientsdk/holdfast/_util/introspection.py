@@ -25,6 +25,7 @@ Task = asyncio.Task[Any]
 # Frames.
 
 get_frame: Final = sys._getframe
+thread_frames: Final = sys._current_frames
 
 _WITH: Final = frozenset(opmap[name] for name in ("BEFORE_WITH", "LOAD_SPECIAL") if name in opmap)
 """The opcodes with which a ``with`` statement looks up ``__exit__``, before and since Python 3.14."""
@@ -50,6 +51,14 @@ def _package_of(frame: FrameType) -> str:
     return str(frame.f_globals.get("__name__", "")).partition(".")[0]
 
 
+def program_stack_level() -> int:
+    """Return the ``stacklevel`` with which a warning of the calling function points at the line that called the SDK."""
+    level, frame = 1, get_frame(1)
+    while frame.f_back is not None and _package_of(frame) == "holdfast":
+        level, frame = level + 1, frame.f_back
+    return level
+
+
 def _stack(frame: FrameType | None, task: Task | None = None) -> list[FrameType]:
     """Return the frames from the start of the task, or else of the thread, to ``frame``."""
     frames, root = [], _root_of(task)
@@ -65,10 +74,7 @@ def _root_of(task: Task | None) -> FrameType | None:
 
 def _variables(frame: FrameType, names: Iterable[str]) -> list[Any]:
     variables = frame.f_locals
-    values = [variables.get(name) for name in names]
-    if type(variables) is dict and frame.f_code.co_flags & inspect.CO_OPTIMIZED and sys.gettrace() is None:
-        variables.clear()  # Before Python 3.13 this is a snapshot, which would keep the values alive.
-    return values
+    return [variables.get(name) for name in names]
 
 
 def _parameters(frame: FrameType) -> list[str]:
@@ -135,7 +141,8 @@ def call_path(frame: Any, task: Task | None = None) -> CallPath:
 
 def suspended_path(task: Task) -> CallPath:
     """Describe the call in which a suspended task waits."""
-    sites, coroutine = [], task.get_coro()
+    sites = []
+    coroutine: object = task.get_coro()
     while (frame := getattr(coroutine, "cr_frame", None)) is not None:
         sites.append((frame.f_code, frame.f_lasti))
         coroutine = getattr(coroutine, "cr_await", None)
@@ -214,8 +221,30 @@ def current_job() -> object:
     if loop is None:
         return None
     names, make_key = _POOL_LOOPS[_function_of(loop)]
-    values = _variables(loop, names)
+    variables = loop.f_locals
+    values = list(map(variables.get, names))
+    if type(variables) is dict and sys.gettrace() is None:
+        variables.clear()  # Before Python 3.13 this is a snapshot, which would keep the job's arguments alive.
     return None if values[0] is None else make_key(*values)
+
+
+def is_raw_thread(frame: FrameType) -> bool:
+    """Return whether the frame's thread was started neither by ``threading`` nor by the SDK."""
+    return _package_of(_stack(frame)[0]) not in ("threading", "holdfast")
+
+
+def is_pool_loop(frame: FrameType) -> bool:
+    """Return whether the frame is the main function of a ``ThreadPoolExecutor`` thread."""
+    return _function_of(frame) == ("concurrent.futures.thread", "_worker")
+
+
+def pool_queues() -> dict[threading.Thread, Any]:
+    """Return the job queue of each live thread pool worker.
+
+    This reads a private table of the standard library. If the table is missing, all workers count as working.
+    """
+    queues = getattr(sys.modules.get("concurrent.futures.thread"), "_threads_queues", {})
+    return {thread: queues[thread] for thread in threading.enumerate() if thread in queues}
 
 
 # asyncio.
@@ -285,3 +314,8 @@ def context_of(task: Task) -> Context:
 def has_returned(task: Task, wanted: Iterable[object]) -> bool:
     """Return whether the task's result is or contains a wanted object, without marking its exception as retrieved."""
     return _contains([getattr(task, "_result", None)], wanted)
+
+
+def has_ready_callbacks(loop: asyncio.AbstractEventLoop) -> bool:
+    """Return whether the loop has a callback to run. For loops other than asyncio's own, the result is always True."""
+    return bool(getattr(loop, "_ready", True))

@@ -14,6 +14,7 @@ from holdfast._transport.aio import Link
 from holdfast._transport.base import log
 from holdfast._transport.blocking import BlockingLink, call_program
 from holdfast._transport.blocking_call import BlockingCall
+from holdfast._util.introspection import has_ready_callbacks
 from holdfast.core.runtime import fail, settle
 from holdfast.protocol.stream import turn_end
 
@@ -36,7 +37,7 @@ def running_loop() -> asyncio.AbstractEventLoop | None:
 
 def is_idle(loop: asyncio.AbstractEventLoop) -> bool:
     """Return whether the loop has no callback ready. For loops other than asyncio's own, the result is always False."""
-    return not getattr(loop, "_ready", True)
+    return not has_ready_callbacks(loop)
 
 
 class TaskLink(SimulatedLink, Link):

@@ -4,6 +4,7 @@ import asyncio
 import contextlib
 import os
 import secrets
+import threading
 from concurrent.futures import ThreadPoolExecutor
 
 import grpc
@@ -143,6 +144,26 @@ async def permit_passed_to_a_task(client, name, over):
             group.create_task(work(await client.semaphore(name, 1).acquire()))
 
 
+async def lock_passed_to_a_task(client, name, over):
+    async def work(lock):
+        await over.wait()
+        await lock.release()
+
+    async with asyncio.TaskGroup() as group:
+        for _ in range(2):
+            group.create_task(work(await client.lock(name).acquire()))
+
+
+async def lock_handed_over(client, name, over):
+    async def work(lock):
+        await over.wait()
+        await lock.release()
+
+    worker = asyncio.create_task(work((await client.lock(name).acquire()).hand_over()))
+    async with client.lock(name):
+        await worker
+
+
 async def lock_passed_by_its_id(client, name, over):
     async def work(lock_id):
         await over.wait()
@@ -165,6 +186,7 @@ async def lock_that_expires(client, name, over):
 NO_CYCLES = [
     tasks_that_share_a_client, permit_of_a_running_task, permit_passed_to_a_task, lock_passed_by_its_id,
     lock_that_expires,
+    lock_passed_to_a_task, lock_handed_over,
 ]  # fmt: skip
 
 
@@ -203,6 +225,23 @@ CYCLES_OF_THREADS = [
 ]  # fmt: skip
 
 
+async def lock_passed_to_a_thread(client, name, over):
+    def dispatch():
+        for _ in range(2):
+            lock = client.lock(name).acquire()
+            pool.submit(may_release.wait)
+            pool.submit(lock.release)
+
+    may_release = threading.Event()
+    with ThreadPoolExecutor(1) as pool:
+        dispatcher = asyncio.create_task(asyncio.to_thread(dispatch))
+        try:
+            await over.wait()
+        finally:
+            may_release.set()
+        await dispatcher
+
+
 async def jobs_that_share_a_thread(client, name, over):
     first, second = client.lock(name), client.lock(name)
     with ThreadPoolExecutor(1) as pool:
@@ -222,7 +261,11 @@ async def test_cycles_fail_and_other_long_waits_do_not(service, urls):
             options = {"url": urls[way], "api_key": service.api_key, "on_deadlock": "raise", "timeout": 30}
             tasks = await stack.enter_async_context(holdfast.connect(**options, held_by="agent"))
             threads = stack.enter_context(holdfast.sync.connect(**options))
-            for case, client in [*((case, tasks) for case in NO_CYCLES), (jobs_that_share_a_thread, threads)]:
+            for case, client in [
+                *((case, tasks) for case in NO_CYCLES),
+                (jobs_that_share_a_thread, threads),
+                (lock_passed_to_a_thread, threads),
+            ]:
                 name = f"{way}/{case.__name__}"
                 others[name] = asyncio.create_task(case(client, name, over))
             for case in CYCLES:

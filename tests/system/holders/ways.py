@@ -164,6 +164,8 @@ WAYS = (
     _sdk("threads", "threads", "lock", "polls", is_fast=True),
     _sdk("threads_listening", "threads", "lock", "listens", is_fast=True),
     _sdk("asyncio_lazy", "asyncio", "lazy", "asyncio"),
+    _sdk("asyncio_reentrant", "asyncio", "reentrant", "asyncio"),
+    _sdk("threads_reentrant", "threads", "reentrant", "both"),
     _sdk("threads_lazy", "threads", "lazy", "both"),
     _sdk("threads_agent", "threads through the agent", "lock", "polls", _GRANTED | Trait.NOTICES_LATE),
     _sdk("threads_agent_listening", "threads through the agent", "lock", "listens", _GRANTED, is_fast=True),

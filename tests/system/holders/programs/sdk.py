@@ -36,6 +36,8 @@ def make_lock(client, session, options):
             return client.claim_any(prefix=name.rpartition("/")[0] + "/", **times)
         case "claim_by_name":
             return client.claim_any([name], **times)
+        case "reentrant":
+            return client.lock(name, reentrant=True, **times)
         case "lazy":
             return client.lock(name, release="lazy", **times)
         case "lock_all":

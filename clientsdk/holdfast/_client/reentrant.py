@@ -1,0 +1,87 @@
+"""The reentrant lock for asyncio."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Hashable
+from types import TracebackType
+from typing import Self
+
+from holdfast._util.arguments import Seconds, wait_ms_of_call
+from holdfast._util.introspection import generator_id, get_frame, wait_for_callers
+
+from .lineage import AcquireCall
+from .lock import Lock
+from .nesting import Grant, Level, Nesting
+
+
+class ReentrantLock(Nesting, Lock):
+    """A :class:`holdfast.Lock` that the task which holds it may acquire again."""
+
+    def _current_owner(self) -> Hashable:
+        return asyncio.current_task(self._link.latest().loop)
+
+    def _inherits(self, grant: Grant) -> bool:
+        call, task = grant.lock._call, asyncio.current_task(self._link.latest().loop)
+        return call is not None and task is not None and bool(call.has_started(task))
+
+    def _grant_of(self, owner: Hashable) -> Grant | None:
+        grant = super()._grant_of(owner)
+        if grant is not None and isinstance(grant.owner, asyncio.Task) and grant.owner.done():
+            grant.owner = grant.lock._caller or grant.owner  # Python 3.11's wait_for has returned it to its caller.
+        return grant
+
+    def _start_in_task(self, level: Level, lock: Lock, owner: Hashable) -> None:
+        grant = self._start(level, lock, owner)
+        for caller, _ in lock._callers:
+            if (known := self._grant_of(caller)) is None or not known.levels:
+                self._register(grant, caller)
+
+    async def _acquire(self, call: AcquireCall | None, blocking: bool | None, wait: Seconds | None) -> Self | bool:
+        returns_bool = blocking is not None or wait is not None
+        if returns_bool:
+            wait_ms_of_call(blocking, wait)  # A nested acquire validates its arguments too.
+        task, level = asyncio.current_task(), Level(self._callbacks)
+        owner = task if call is None else call.task
+        may_nest = owner is task or any(caller is owner for caller, _ in wait_for_callers(task))
+        if not (may_nest and self._nest(level, owner)):
+            lock = self._new_lock()
+            if not await lock._acquire(call, blocking, wait):
+                return False
+            self._start_in_task(level, lock, owner)
+        return True if returns_bool else self
+
+    async def release(self) -> None:
+        """End the latest acquire, and release the lock if that was the outermost one."""
+        level, grant = self._level_to_release()
+        if self._remove(level, is_release=True):
+            await grant.lock.release()
+        elif not grant.lock._is_valid:
+            raise grant.lock._not_held()
+
+    async def __aenter__(self) -> Self:
+        task, level = asyncio.current_task(), Level(self._callbacks, True, generator_id(get_frame(1)))
+        grant = self._adopt(level, task) or self._nest(level, task)
+        if grant is None:
+            self._start_in_task(level, await self._new_lock().__aenter__(), task)
+        elif not grant.lock.in_block:
+            assert task is not None, "coroutines run in tasks"
+            grant.lock._forget_owner()
+            grant.lock._owner, grant.lock.in_block = task, True
+            grant.lock._begin_block(task)
+        return self
+
+    async def __aexit__(
+        self, exc_type: type[BaseException] | None, exc: BaseException | None, traceback: TracebackType | None
+    ) -> None:
+        level, grant = self._level_to_exit(generator_id(get_frame(1)))
+        lock = grant.lock
+        self._remove(level)
+        if not grant.levels:
+            await lock.__aexit__(exc_type, exc, traceback)
+            return
+        entered, cancelled = lock._task, False
+        if not grant.has_block:  # An acquire outside the blocks keeps the lock.
+            cancelled, lock._cancelled, lock._task, lock.in_block = lock._cancelled, False, None, False
+        if not lock._is_valid:
+            lock._raise_loss(lock._not_held(), exc, entered, cancelled=cancelled)

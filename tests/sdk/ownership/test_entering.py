@@ -1,0 +1,212 @@
+"""Which block enters an existing grant. The locks have ``wait=0``, so a block that must wait raises ``LockTimeout``."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+from concurrent.futures import ThreadPoolExecutor
+
+import anyio.to_thread
+import pytest
+from asgiref.sync import sync_to_async
+
+import holdfast
+import holdfast.sync
+from holdfast import InvalidArgument, LockLost, LockTimeout, NotHeld
+from holdfast.testing import Simulation
+
+
+@pytest.fixture(params=["lazy", *(["eager"] if hasattr(asyncio, "eager_task_factory") else [])])
+async def sim(request):
+    with Simulation() as simulation:
+        simulation.is_eager = request.param == "eager"
+        yield simulation
+
+
+@pytest.fixture
+async def lock(sim):
+    client = await holdfast.connect()
+    if sim.is_eager:
+        asyncio.get_running_loop().set_task_factory(asyncio.eager_task_factory)
+    yield client.lock("a", wait=0)
+    asyncio.get_running_loop().set_task_factory(None)
+
+
+@pytest.fixture
+def sync_lock(holdfast_sync_sim):
+    return holdfast.sync.connect().lock("a", wait=0)
+
+
+async def enter(lock):
+    async with lock:
+        return lock.token
+
+
+def enter_sync(lock):
+    with lock:
+        return lock.token
+
+
+async def take(lock):
+    await lock.acquire()
+
+
+async def in_group(call):
+    async with asyncio.TaskGroup() as group:
+        group.create_task(call)
+
+
+HELPERS = [
+    lambda call: call, asyncio.gather, asyncio.shield, asyncio.create_task, in_group,
+    lambda call: asyncio.wait_for(call, 30), lambda call: asyncio.wait([asyncio.create_task(call)]),
+    lambda call: asyncio.wait_for(asyncio.gather(asyncio.shield(call)), 30),
+]  # fmt: skip
+
+
+@pytest.mark.parametrize("helper", HELPERS)
+@pytest.mark.parametrize("acquire", [holdfast.Lock.acquire, take])
+async def test_only_the_call_that_awaited_the_acquire_enters(lock, helper, acquire):
+    async def stranger():
+        await is_held.wait()
+        await enter(lock)
+
+    is_held = asyncio.Event()
+    other = asyncio.create_task(stranger())
+    await helper(acquire(lock))
+    token = lock.token
+    is_held.set()
+    with pytest.raises(LockTimeout):
+        await other
+    async with lock:
+        assert lock.token == token
+
+
+async def test_lock_that_a_task_has_returned_can_be_entered_after_a_late_await(sim, lock):
+    async def acquire():
+        return await lock.acquire()
+
+    task = asyncio.create_task(acquire())
+    await sim.advance()
+    with pytest.raises(LockTimeout):
+        await asyncio.create_task(enter(lock))
+    assert lock.token == await enter(await task)
+
+
+async def test_task_that_only_inherits_the_context_of_a_finished_task_waits(lock):
+    async def next_request():
+        await asyncio.sleep(0)
+        await enter(application["state"]["lock"])
+
+    async def request():
+        await lock.acquire()
+        return asyncio.create_task(next_request())
+
+    application = {"state": {"lock": lock}}
+    with pytest.raises(LockTimeout):
+        await (await asyncio.create_task(request()))
+
+
+async def test_sibling_and_awaiter_wait_for_the_task_that_will_release(lock):
+    async def release():
+        await may_end.wait()
+        await lock.release()
+
+    async def request():
+        await lock.acquire()
+        return asyncio.create_task(release()), asyncio.create_task(enter(lock))
+
+    may_end = asyncio.Event()
+    releaser, sibling = await asyncio.create_task(request())
+    for stranger in (sibling, enter(lock)):
+        with pytest.raises(LockTimeout):
+            await stranger
+    may_end.set()
+    await releaser
+
+
+async def test_next_job_of_a_worker_task_waits(lock):
+    with pytest.raises(LockTimeout):
+        for job in (take, enter):
+            await job(lock)
+    await lock.release()
+
+
+async def test_late_release_by_a_background_task_does_not_end_the_next_block(sim, lock):
+    await asyncio.gather(take(lock))
+    await sim.expire("a")
+
+    async def next_request():
+        async with lock:
+            with pytest.raises(LockLost):
+                await asyncio.gather(lock.release())
+            assert lock.held
+
+    await asyncio.create_task(next_request())
+
+
+async def test_handed_over_grant_keeps_its_callbacks_and_excludes_its_former_owner(sim, lock):
+    losses = []
+    lock.on_lost(losses.append)
+    with pytest.raises(NotHeld):
+        lock.hand_over()
+    async with lock:
+        with pytest.raises(InvalidArgument, match="when its block ends"):
+            lock.hand_over()
+    grant = (await lock.acquire()).hand_over()
+    with pytest.raises(LockTimeout):
+        await enter(lock)
+    await sim.expire("a")
+    assert losses == [grant.loss] != [lock.loss]
+
+
+@pytest.mark.parametrize("run", [asyncio.to_thread, anyio.to_thread.run_sync, lambda job: sync_to_async(job)()])
+async def test_second_dependency_on_a_reused_pool_thread_waits(sync_lock, run):
+    def dependency():
+        with sync_lock:
+            yield
+
+    first = dependency()
+    await run(first.__next__)
+    with pytest.raises(LockTimeout):
+        await run(dependency().__next__)
+    first.close()
+    assert not sync_lock.locked()
+
+
+def test_second_call_of_a_handler_in_one_thread_waits(sync_lock):
+    def handle(method):
+        if method == "POST":
+            sync_lock.acquire()
+        else:
+            enter_sync(sync_lock)
+
+    with pytest.raises(LockTimeout):
+        for method in ("POST", "PUT"):
+            handle(method)
+    sync_lock.release()
+
+
+def test_grant_of_a_finished_thread_is_not_entered(sync_lock):
+    thread = threading.Thread(target=sync_lock.acquire)
+    thread.start()
+    thread.join()
+    with pytest.raises(LockTimeout):
+        enter_sync(sync_lock)
+    sync_lock.release()
+
+
+def test_lock_that_a_helper_function_has_acquired_can_be_passed_to_another(sync_lock):
+    def acquire():
+        return sync_lock.acquire()
+
+    assert acquire().token == enter_sync(sync_lock)
+
+
+@pytest.mark.usefixtures("holdfast_sync_sim")
+def test_worker_enters_the_result_of_a_recipe_but_not_the_shared_object():
+    locks = holdfast.sync.connect().lock_all(["a", "b"], wait=0)
+    grant = locks.acquire()
+    with ThreadPoolExecutor(1) as pool:
+        assert isinstance(pool.submit(locks(list)).exception(), LockTimeout)
+        assert grant.tokens == pool.submit(grant(lambda: grant.tokens)).result()
+    assert not grant.held

@@ -1,0 +1,187 @@
+"""One test for each probe of the interpreter. A failure means that Python or a library has changed."""
+
+from __future__ import annotations
+
+import _thread
+import asyncio
+import contextlib
+import contextvars
+import inspect
+import queue
+import sys
+import threading
+import weakref
+from concurrent.futures import ThreadPoolExecutor
+from multiprocessing.pool import ThreadPool
+from unittest import mock
+
+import anyio.to_thread
+import pytest
+
+import holdfast
+from holdfast._util import introspection as probes
+from holdfast._util.introspection import get_frame
+from tests.support.polling import until
+
+
+class Manager:
+    def __enter__(self):
+        return probes.is_context_manager(get_frame(1))
+
+    @property
+    def __exit__(self):  # noqa: PLE0302 - a property
+        self.is_statement = probes.starts_with_statement(get_frame(1))
+        return lambda *error: None
+
+
+def test_with_statement_is_told_from_an_attribute_lookup():
+    with (manager := Manager()):
+        assert manager.is_statement
+    manager.__exit__()
+    assert not manager.is_statement
+
+
+def test_exit_stack_is_told_from_a_with_statement():
+    class Plain(Manager):
+        def __exit__(self, *error):
+            pass
+
+    with contextlib.ExitStack() as stack, Plain() as is_wrapped:
+        assert (stack.enter_context(Plain()), is_wrapped) == (True, False)
+
+
+def test_generator_keeps_its_id_when_it_is_resumed():
+    first, second = (probes.generator_id(get_frame()) for _ in range(2))
+    assert first == second != probes.generator_id(get_frame()) == 0
+
+
+def test_stack_level_skips_the_sdk():
+    assert eval("level()", {"__name__": "holdfast.module", "level": probes.program_stack_level}) == 2
+
+
+def test_call_continues_in_its_caller_but_not_in_its_repetition():
+    def job():
+        paths.append(probes.call_path(get_frame()))
+        return probes.continues_call(paths[0], ())
+
+    paths = []
+    assert [job() for _ in range(2)] == [True, False]
+    assert probes.continues_call(paths[0], ())
+    job()
+    assert [probes.is_same_site(paths[0], path) for path in paths] == [True, True, False]
+
+
+def test_call_path_keeps_no_variable_alive():
+    def job(variable):
+        return weakref.ref(variable), probes.call_path(get_frame())
+
+    reference, _path = job(Manager())
+    assert reference() is None
+
+
+async def test_suspended_call_continues_after_its_await():
+    async def describe(task):
+        return probes.suspended_path(task)
+
+    path = await asyncio.create_task(describe(asyncio.current_task()))
+    assert probes.continues_call(path, (), asyncio.current_task())
+
+
+def test_acquire_counts_as_a_coroutine_function():
+    assert inspect.iscoroutinefunction(holdfast.Lock.acquire)
+    assert isinstance(mock.Mock(spec=holdfast.Lock).acquire, mock.AsyncMock)
+
+
+async def test_arguments_result_and_context_of_a_task_are_found():
+    value, context = object(), contextvars.Context()
+    task = asyncio.create_task(asyncio.wait_for(asyncio.sleep(0, [value]), 30), context=context)
+    assert probes.context_of(task) is context
+    assert [probes.was_started_with(task, [each]) for each in (value, context)] == [True, False]
+    assert not probes.has_returned(task, [value])
+    await task
+    assert probes.has_returned(task, [value])
+
+
+async def test_variables_of_the_caller_are_found():
+    values = [object()]
+    assert probes.caller_refers_to(values[0], asyncio.current_task())
+    assert not probes.caller_refers_to(Ellipsis, asyncio.current_task())
+
+
+async def test_jobs_of_each_pool_have_distinct_stable_keys():
+    def job():
+        assert probes.current_job() == probes.current_job()
+        return probes.current_job()
+
+    with ThreadPoolExecutor(1) as executor, ThreadPool(1) as pool:
+        first, second = [
+            (executor.submit(job).result(), pool.apply(job), await anyio.to_thread.run_sync(job)) for _ in range(2)
+        ]
+    assert all(one != other for one, other in zip(first, second, strict=True))
+    assert job() is None
+
+
+def test_raw_thread_is_recognized():
+    def report():
+        results.put(probes.is_raw_thread(get_frame()))
+
+    results = queue.SimpleQueue()
+    _thread.start_new_thread(report, ())
+    assert results.get(timeout=30)
+    threading.Thread(target=report).start()
+    assert not results.get(timeout=30)
+
+
+async def test_idle_pool_thread_and_its_queue_are_found():
+    with ThreadPoolExecutor(1) as pool:
+        thread = pool.submit(threading.current_thread).result()
+        assert probes.pool_queues()[thread].empty()
+        await until(lambda: probes.is_pool_loop(probes.thread_frames()[thread.ident]))
+
+
+async def directly(task):
+    await task
+
+
+@pytest.mark.parametrize(
+    ("wait", "is_direct"),
+    [
+        (directly, True),
+        (lambda task: asyncio.wait_for(task, 30), True),
+        (asyncio.gather, False),
+        (asyncio.shield, False),
+        (lambda task: asyncio.wait([task]), False),
+    ],
+)
+async def test_awaiter_of_a_task_is_found(wait, is_direct):
+    async def child():
+        return list(probes.awaiters(task)), probes.direct_awaiter(task), probes.gathered_by(parent)
+
+    parent, task = asyncio.current_task(), asyncio.create_task(child())
+    await wait(task)
+    assert task.result() == ([parent], parent if is_direct else None, [task] if wait is asyncio.gather else [])
+
+
+async def test_wait_for_runs_in_its_caller_or_in_a_helper_whose_caller_is_found():
+    async def tasks():
+        return [asyncio.current_task(), *(task for task, _ in probes.wait_for_callers(asyncio.current_task()))]
+
+    found = await asyncio.wait_for(tasks(), 30)
+    assert found[sys.version_info < (3, 12) :] == [asyncio.current_task()]
+
+
+async def test_parent_of_a_task_group_is_found_once_it_waits():
+    async def child():
+        return probes.group_parent(task)
+
+    async with asyncio.TaskGroup() as group:
+        task = group.create_task(child())
+        assert probes.group_parent(task) is None
+    assert task.result() is asyncio.current_task()
+
+
+def test_ready_callbacks_are_seen():
+    with contextlib.closing(asyncio.SelectorEventLoop()) as loop:
+        assert not probes.has_ready_callbacks(loop)
+        loop.call_soon(list)
+        assert probes.has_ready_callbacks(loop)
