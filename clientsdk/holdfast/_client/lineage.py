@@ -22,23 +22,31 @@ _lineage: Final[ContextVar[tuple[tuple[weakref.ref[Task], int, _Awaiters], ...]]
 )
 """The number of the latest acquire of this task, and of each ancestor when it started this task, nearest first."""
 _numbers: Final = count()
+_HAS_EAGER_TASKS: Final = hasattr(asyncio, "eager_task_factory")
 
 
 class AcquireCall:
     """A call of ``acquire()``. The calling task may leave the coroutine to another one, as with ``asyncio.gather``."""
 
-    __slots__ = ("_awaiters", "_number", "path", "task")
+    __slots__ = ("_awaiters", "_number", "may_be_eager", "path", "task")
 
     def __init__(self, task: Task, frame: FrameType) -> None:
         self.task = task
         self.path = call_path(frame, task)
         self._number = next(_numbers)
+        self.may_be_eager = False
+        """Whether the task may have started eagerly, before its creator could await it."""
         lineage = _lineage.get()
         if lineage and lineage[0][0]() is task:
             self._awaiters, ancestors = lineage[0][2], lineage[1:]
         else:
             self._awaiters, ancestors = _awaiters_of(task), lineage[:ANCESTORS_MAX]
+            self.may_be_eager = _HAS_EAGER_TASKS and not self._awaiters
         _lineage.set(((weakref.ref(task), self._number, self._awaiters), *ancestors))
+
+    def find_awaiters(self) -> None:
+        """Search again for the tasks that await the calling task."""
+        self._awaiters[:] = _awaiters_of(self.task)
 
     def has_started(self, task: Task) -> bool:
         """Return whether ``task`` descends from the calling task, and was started after this call."""

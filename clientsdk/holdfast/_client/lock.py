@@ -328,6 +328,8 @@ class Lock(BaseLock[_Task]):
             if hold.until_ms <= core.clock():
                 raise self._lost_at_once()
             self._behind = direct_awaiter(task) or self._caller
+            if call is not None and call.may_be_eager:
+                call.find_awaiters()
             return self
         wait_ms = wait_ms_of_call(blocking, wait) if as_others else None
         if not core.ready:
@@ -352,6 +354,8 @@ class Lock(BaseLock[_Task]):
             finally:
                 place._asks = False
             place._behind = direct_awaiter(task) or place._caller
+            if call is not None and call.may_be_eager:
+                call.find_awaiters()
         except LockTimeout:
             if as_others:
                 return False
