@@ -294,7 +294,7 @@ class Lock(BaseLock[_Task]):
         """
         # This is not ``async def``, because it must see its caller before gather or shield move it to another task.
         try:
-            task = self._link.current_task() if self._link.successor is None else asyncio.current_task()
+            task = self._link.current_task() if self._link.core.ready else asyncio.current_task()
         except RuntimeError:  # The caller is outside the client's event loop.
             task = None
         return self._acquire(None if task is None else AcquireCall(task, get_frame(1)), blocking, timeout)

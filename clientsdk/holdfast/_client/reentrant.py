@@ -18,11 +18,14 @@ from .nesting import Grant, Level, Nesting
 class ReentrantLock(Nesting, Lock):
     """A :class:`holdfast.Lock` that the task which holds it may acquire again."""
 
-    def _current_owner(self) -> Hashable:
-        return asyncio.current_task(self._link.latest().loop)
+    def _current_owner(self) -> asyncio.Task[object] | None:
+        try:
+            return asyncio.current_task()
+        except RuntimeError:  # A helper thread reads a property.
+            return None
 
     def _inherits(self, grant: Grant) -> bool:
-        call, task = grant.lock._call, asyncio.current_task(self._link.latest().loop)
+        call, task = grant.lock._call, self._current_owner()
         return call is not None and task is not None and bool(call.has_started(task))
 
     def _grant_of(self, owner: Hashable) -> Grant | None:

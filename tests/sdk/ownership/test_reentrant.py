@@ -23,7 +23,7 @@ async def sim():
 
 @pytest.fixture
 async def client(sim):
-    return await holdfast.connect()
+    return await holdfast.connect(lazy=True)
 
 
 @pytest.fixture
