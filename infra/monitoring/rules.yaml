@@ -205,6 +205,14 @@ spec:
             summary: The certificate {{ $labels.file }} of {{ $labels.instance }} expires within 30 days.
             runbook: docs/operations/runbooks.md#holdfastcertificateexpiring
 
+        - alert: HoldfastKeyExpiring
+          expr: >-
+            min by (namespace, tenant, key) (holdfast_key_expiry_timestamp_seconds{replaced="false"}) - time() < 14 * 86400
+          labels: {severity: warning}
+          annotations:
+            summary: The API key {{ $labels.key }} of tenant {{ $labels.tenant }} expires within 14 days.
+            runbook: docs/operations/runbooks.md#holdfastkeyexpiring
+
         - alert: HoldfastCertificateUnusable
           expr: holdfast_certificate_reload_errors > 0
           for: 3m

@@ -22,6 +22,7 @@ from holdfast.servers.telemetry.metrics import Instruments, Observe, Observed, s
 from .admission.limiter import RateLimiter
 from .dispatch.group import GroupDispatch
 from .dispatch.queues import SendQueue
+from .meta._key_expiry import EXPIRY_METRIC_TEXT
 from .meta.directory import Directory
 from .status import Amounts
 
@@ -29,7 +30,7 @@ POINTS_MAX: Final = len(ROUTER_CAUSES) * TENANTS_MAX
 """The maximum number of data points of one instrument."""
 
 KEYS_SHOWN_MAX: Final = 1000
-"""The maximum number of API keys that get their own time series. The busiest keys are chosen."""
+"""The maximum number of API keys that get their own series of a metric: the busiest, or the next to expire."""
 
 _KINDS: Final = ((Msg.OPS, "operations"), (Msg.READ, "reads"))
 _USED: Final = ("held", "waiters", "sessions")
@@ -82,6 +83,7 @@ class Metrics:
             self._keys,
             "Operations by API key on this router; the kind administration counts requests",
         )
+        gauge("key.expiry_timestamp_seconds", self._key_expiries, EXPIRY_METRIC_TEXT)
         gauge("tenant.used", self._used, "A tenant's current usage across all groups, by quota")
         gauge("tenant.quota", self._quotas, "A tenant's limit, by quota")
         gauge(
@@ -160,6 +162,12 @@ class Metrics:
             kinds = {"read": reads, "write": writes, "administration": administration, "refused": sum(refusals)}
             for kind, count in kinds.items():
                 yield Observation(count, {"tenant": owner, "key": key, "kind": kind})
+
+    def _key_expiries(self) -> Observed:
+        expiries = self._directory.expiries
+        for expires_ms, key in expiries.upcoming(KEYS_SHOWN_MAX):
+            if (found := self._directory.key(key)) is not None:
+                yield Observation(expires_ms / 1000, {"tenant": found[0].id, **expiries.metric_labels(key)})
 
     def _used(self) -> Observed:
         for number, tenant in self._tenants():

@@ -28,6 +28,7 @@ from .admin.usage import TOTALS_BOUNDS_MS, UsageAdmin, column_sums, group_sums, 
 from .admission.limiter import ADMITTED, OUTCOMES
 from .deadlocks.detector import CURRENT_TEXT, DETECTED_TEXT, Deadlocks
 from .dispatch.nodes import NodeConnections
+from .meta._key_expiry import EXPIRY_METRIC_TEXT, ExpirySchedule
 from .meta.directory import Directory
 from .peers import Peers, Query
 
@@ -153,6 +154,7 @@ class TenantMetrics:
         used = dict(zip(_USED, column_sums(group.used for group in groups), strict=False)) if groups else {}
         used |= {"rate": reported.rate} if reported else {}
         page.by("quota", "tenant_used", "A tenant's current usage in the whole cluster, by quota", used)
+        _add_key_expiries(page, tenant, self._directory.expiries)
         if reported is not None:
             _add_routers(page, reported, is_key_shown(tenant, principal))
         if groups is not None:
@@ -174,6 +176,16 @@ class TenantMetrics:
             (({"node": status["node"]}, _handovers(status, number)) for status in statuses if status is not None),
         )
         return "".join(page.lines).encode()
+
+
+def _add_key_expiries(page: _Page, tenant: Tenant, expiries: ExpirySchedule) -> None:
+    samples = [
+        (expiries.metric_labels(key.id), expires_ms / 1000)
+        for key in tenant.keys
+        if (expires_ms := expiries.of(key.id).expires_ms) is not None and not expiries.has_expired(key.id)
+    ]
+    if samples:
+        page.numbers("key_expiry_timestamp_seconds", EXPIRY_METRIC_TEXT, samples)
 
 
 def _add_routers(page: _Page, reported: Reported, is_shown: Callable[[str], bool]) -> None:

@@ -11,6 +11,7 @@ from typing import Final
 from holdfast.protocol._key_expiry import NO_EXPIRY, KeyExpiry
 from holdfast.protocol.messages import Beat
 
+EXPIRY_METRIC_TEXT: Final = "The Unix time at which a valid API key expires"
 CLOCK_TOLERANCE_MS: Final = 5000
 """The deviation up to which a router relies on its own wall clock. It covers the delay of a heartbeat."""
 
@@ -81,6 +82,9 @@ class ExpirySchedule:
         ordered = self._ordered.copy()
         start = bisect_left(ordered, (self._now_ms() + 1,))
         return ordered[start : start + limit]
+
+    def metric_labels(self, key: str) -> dict[str, str]:
+        return {"key": key, "replaced": str(self.of(key).is_replaced).lower()}
 
     @property
     def is_empty(self) -> bool:

@@ -302,6 +302,29 @@ def test_new_key_is_shown_only_once_and_revoking_it_signs_its_user_out(served: S
     browser.one(".sign-in [role=alert]", "his API key was revoked")
 
 
+def test_expiring_key_is_announced_and_its_user_can_rotate_it(served: Served, browser: Browser) -> None:
+    made = served.admin("key.create", tenant="shop", name="brief", role="admin", expires_in_ms=3 * 86_400_000)
+    browser.sign_in(made["api_key"])
+    browser.one(".note.warn", "1 API key expires within 14 days")
+
+    def rotate(overlap_ms: int) -> str:
+        browser.open("keys")
+        browser.until(lambda: browser.one('[aria-label="Rotate key brief"]').click() or True)
+        browser.one(f'dialog [name=overlap] option[value="{overlap_ms}"]').click()
+        browser.press("Rotate key", within="dialog")
+        if not overlap_ms:
+            browser.one(".sign-in [role=alert]")  # The new secret must outlast the sign-in.
+        secret = browser.one("dialog input[readonly]").get_attribute("value")
+        browser.press("Close")
+        return secret
+
+    successor = rotate(3_600_000)
+    browser.one("tbody th", "(replaced)")
+    browser.sign_in(successor)
+    for key in (made["api_key"], rotate(0)):
+        served.admin("key.revoke", key=key)
+
+
 def test_chart_shows_values_under_pointer(served: Served, browser: Browser) -> None:
     browser.sign_in(served.shop)
     browser.open("overview")

@@ -82,6 +82,13 @@ def test_alert_fires_for_expiring_certificates(cluster: WatchedCluster) -> None:
         cluster.command(*certify, "--days", "31")
 
 
+def test_alert_fires_for_an_expiring_key_until_it_is_rotated(cluster: WatchedCluster) -> None:
+    with cluster.expecting("HoldfastKeyExpiring"):
+        key = cluster._new_key("key", "create", "expiring", "--tenant", "shop", "--expires", "13d")
+        cluster.fires("HoldfastKeyExpiring", tenant="shop")
+        cluster.command("key", "rotate", key, "--overlap", "1h", "--expires", "90d")
+
+
 def test_alert_fires_while_a_certificate_file_is_unusable(cluster: WatchedCluster) -> None:
     key = cluster.tls / "router-key.pem"
     good = key.read_bytes()

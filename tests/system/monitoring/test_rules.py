@@ -76,6 +76,15 @@ CASES = [
     ("ClockWrong", 180, 0, {"holdfast_clock_ahead_seconds": gauge(1, -1.1)}),
     ("CertificateUnusable", 180, 0, {"holdfast_certificate_reload_errors": gauge(0, 1)}),
     ("CertificateExpiring", 0, 0, {"holdfast_certificate_expiry_timestamp_seconds": gauge(31 * DAY_S, 30 * DAY_S)}),
+    (
+        "KeyExpiring",
+        0,
+        0,
+        {
+            'holdfast_key_expiry_timestamp_seconds{key="a",replaced="false"}': gauge(15 * DAY_S, 14 * DAY_S),
+            'holdfast_key_expiry_timestamp_seconds{key="b",replaced="true"}': gauge(DAY_S, DAY_S),
+        },
+    ),
     ("TenantThrottled", 180, 120, {'holdfast_admission_operations_total{outcome="rate"}': counter(0, 1)}),
     ("TenantThrottled", 180, 120, {'holdfast_tenant_quota_refusals_total{quota="held"}': counter(0, 1)}),
     ("TenantThrottled", 180, 120, {'holdfast_tenant_refusals_total{reason="forbidden"}': counter(0, 1)}),

@@ -234,7 +234,8 @@ function signIn(why = "") {
     try {
       me = await ask("POST", "session", { api_key: form.elements.key.value });
     } catch (error) {
-      return signIn(error.status === 401 ? "This API key is not valid for this cluster." : error.message);
+      const isUnknown = error.status === 401 && !error.message.includes("expired");
+      return signIn(isUnknown ? "This API key is not valid for this cluster." : error.message);
     }
     form.reset();
     return open();

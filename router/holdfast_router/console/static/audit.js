@@ -5,7 +5,7 @@ import { absolute, field, h, options, own, since, table } from "./dom.js";
 
 const PAGE = 100;
 const SINCE = [["", "any time"], ["1", "last hour"], ["24", "last day"], ["168", "last week"]];
-const ACTIONS = ["", "lock", "lock.break", "lock.steal", "lock.unmark", "lock.flush", "session", "key", "key.create", "key.revoke", "tenant", "cluster"];
+const ACTIONS = ["", "lock", "lock.break", "lock.steal", "lock.unmark", "lock.flush", "session", "key", "key.create", "key.rotate", "key.revoke", "tenant", "cluster"];
 
 /** Return a description of the fields that an audit record changed. */
 function changes({ before, after }) {
@@ -13,7 +13,7 @@ function changes({ before, after }) {
   return names
     .filter((name) => before[name] !== after[name] && (after[name] ?? before[name]) !== "")
     .map((name) => {
-      const [old, now] = [before[name], after[name]];
+      const [old, now] = [before[name], after[name]].map((value) => (value && name.endsWith("expires_ms") ? absolute(value) : value));
       if (old === undefined || old === "") return `${name}: ${now}`;
       return now === undefined ? `${name} before: ${old}` : `${name}: ${old} → ${now}`;
     })

@@ -3,7 +3,7 @@
 import { act, askFor, showSecret } from "./actions.js";
 import { admin, orNote } from "./api.js";
 import { audit } from "./audit.js";
-import { ACTIONS, absolute, field, h, hint, note, number, options, own, panel, since, table } from "./dom.js";
+import { ACTIONS, absolute, duration, field, h, hint, note, number, options, own, panel, since, table } from "./dom.js";
 import { sortable } from "./sorting.js";
 
 const ROLES = [
@@ -11,6 +11,13 @@ const ROLES = [
   ["locks", "locks: also acquire locks"],
   ["admin", "admin: also break locks, manage keys"],
 ];
+
+const HOUR_MS = 3_600_000;
+const DAY_MS = 24 * HOUR_MS;
+const WARNING_DAYS = 14;
+const LIFETIMES = [1, 7, 30, 90, 365].map((days) => [String(days * DAY_MS), `after ${days} ${days === 1 ? "day" : "days"}`]);
+const OVERLAPS = [[0, "at once"], [HOUR_MS, "after 1 hour"], [DAY_MS, "after 1 day"], [7 * DAY_MS, "after 7 days"]]
+  .map(([ms, text]) => [String(ms), text]);
 
 const USE = [
   ["Last used", "short", "last_used_ms"], ["From"], ["Reads", "figure", "reads"], ["Writes", "figure", "writes"],
@@ -30,6 +37,35 @@ function useOf(used) {
   ];
 }
 
+const remainingMs = (key) => (key.expires_ms ?? Infinity) - Date.now();
+const needsRotation = (key) => !key.replaced && remainingMs(key) > 0 && remainingMs(key) < WARNING_DAYS * DAY_MS;
+
+function expiryOf(key) {
+  if (!key.expires_ms) return "never";
+  const hasExpired = remainingMs(key) <= 0;
+  const kind = hasExpired ? "bad" : needsRotation(key) ? "warn" : null;
+  return h("span", { class: kind, title: absolute(key.expires_ms) }, hasExpired ? "expired" : `in ${duration(remainingMs(key))}`);
+}
+
+/** Return a warning if some of the tenant's keys expire soon and have not been replaced. */
+export function expiryWarning(scope, tenant) {
+  const count = tenant.keys.filter(needsRotation).length;
+  if (!count) return null;
+  const text = `${count === 1 ? "1 API key expires" : `${count} API keys expire`} within ${WARNING_DAYS} days.`;
+  return h(
+    "p",
+    { class: "note warn", "data-key": "expiry" },
+    h("strong", {}, h("a", { href: scope.to("keys") }, text)),
+    " Programs that use an expired key are disconnected and lose their locks.",
+  );
+}
+
+const keyButton = (verb, key, onclick, kind = null) =>
+  h("button", { type: "button", class: kind, "aria-label": `${verb} key ${key.name || key.id}`, onclick }, `${verb} …`);
+
+const lifetimeField = (label, unset) => field(label, h("select", { name: "lifetime" }, options("", [["", unset], ...LIFETIMES])));
+const lifetimeOf = (given) => (given.lifetime ? Number(given.lifetime) : undefined);
+
 const idOf = (scope, key) =>
   audit.allowed(scope.me) ? h("a", { href: scope.to("audit", { key }), title: "Show this key's actions in the audit log" }, key) : key;
 
@@ -44,30 +80,36 @@ export const keys = {
     const isAdmin = scope.me.role === "admin";
     const rows = tenant.keys.map((key) => ({
       key: key.id,
-      values: { ...key, ...used.get(key.id) },
+      values: { ...key, ...used.get(key.id), expires_ms: key.expires_ms ?? Number.MAX_SAFE_INTEGER },
       cells: [
-        [key.name ? own(key.name) : "–", key.id === scope.me.key && h("small", {}, " (your current key)")],
+        [
+          key.name ? own(key.name) : "–",
+          key.id === scope.me.key && h("small", {}, " (your current key)"),
+          key.replaced && h("small", {}, " (replaced)"),
+        ],
         idOf(scope, key.id),
         key.role,
         key.prefix ? own(key.prefix) : "all names",
         since(key.created_ms),
+        expiryOf(key),
         ...(usage.keys ? useOf(used.get(key.id)) : []),
-        isAdmin &&
-          h(
-            "button",
-            { type: "button", class: "danger", "aria-label": `Revoke key ${key.name || key.id}`, onclick: () => revoke(scope, key) },
-            "Revoke …",
-          ),
+        isAdmin && h(
+          "div",
+          { class: "row-actions" },
+          !key.replaced && keyButton("Rotate", key, () => rotate(scope, key)),
+          keyButton("Revoke", key, () => revoke(scope, key), "danger"),
+        ),
       ],
     }));
     const columns = [
       ["Name", null, "name"], ["Id"], ["Role", null, "role"], ["Prefix", null, "prefix"], ["Created", "short", "created_ms"],
-      ...(usage.keys ? USE : []), ACTIONS,
+      ["Expires", "short", "expires_ms"], ...(usage.keys ? USE : []), ACTIONS,
     ];
     const revoked = [...used.values()]
       .filter((one) => one.revoked)
       .map((one) => ({ key: one.key, cells: [idOf(scope, one.key), ...useOf(one)] }));
     return [
+      expiryWarning(scope, tenant),
       isAdmin && h("button", { type: "button", class: "primary", onclick: () => create(scope) }, "Create key …"),
       sortable(scope, "API keys", columns, rows, "This tenant has no API keys. It needs a key to use the service.", {
         order: { by: "created_ms" },
@@ -85,11 +127,32 @@ async function create(scope) {
       field("Name", h("input", { name: "name", maxlength: 100, required: true })),
       field("Role", h("select", { name: "role" }, options("locks", ROLES))),
       field("Lock name prefix (leave empty to allow all names)", h("input", { name: "prefix" })),
+      lifetimeField("Expires", "never"),
     ],
     action: "Create key",
   });
   if (!given) return;
-  const made = await act(scope, "The key was created", () => admin("key.create", { tenant: scope.asked, ...given }));
+  const request = { tenant: scope.asked, name: given.name, role: given.role, prefix: given.prefix, expires_in_ms: lifetimeOf(given) };
+  const made = await act(scope, "The key was created", () => admin("key.create", request));
+  if (made) await showSecret(made.api_key);
+}
+
+async function rotate(scope, key) {
+  const given = await askFor({
+    title: "Rotate this key?",
+    text: [
+      h("p", {}, own(key.name), ` ${key.id}, created ${absolute(key.created_ms)}`),
+      h("p", {}, "The new key gets the same name, role and prefix. Give it to your programs before the old key ends."),
+    ],
+    fields: [
+      field("The old key ends, at the latest", h("select", { name: "overlap" }, options(String(HOUR_MS), OVERLAPS))),
+      lifetimeField("The new key expires", key.expires_ms ? "after the same lifetime as the old key" : "never"),
+    ],
+    action: "Rotate key",
+  });
+  if (!given) return;
+  const request = { key: key.id, overlap_ms: Number(given.overlap), expires_in_ms: lifetimeOf(given) };
+  const made = await act(scope, "The key was rotated", () => admin("key.rotate", request));
   if (made) await showSecret(made.api_key);
 }
 

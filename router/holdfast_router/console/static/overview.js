@@ -3,6 +3,7 @@
 import { chart } from "./chart.js";
 import { contendedTable, loadContended } from "./contention.js";
 import { duration, h, panel } from "./dom.js";
+import { expiryWarning } from "./keys.js";
 import { reasonOf, refusals, summed } from "./outcomes.js";
 import { loadUsage, timesPanel } from "./usage.js";
 
@@ -69,6 +70,7 @@ export const overview = {
   view(scope, [contended, usage]) {
     const top = panel("Most contended locks", contendedTable(scope, contended, { brief: true }));
     return [
+      expiryWarning(scope, scope.activity.tenant),
       // The charts cover all lock names, so keys that are limited to a prefix do not get them.
       scope.activity.chart && [rangeChoice(scope, "overview"), charts(scope)],
       h("div", { class: "panels", "data-key": "panels" }, top, usage && timesPanel(usage)),
