@@ -145,3 +145,11 @@ def test_lock_acquired_with_an_older_api_key_can_be_released_after_the_newer_key
         second.acquire(f"{name}/refused")
     second.release(name, token)
     assert other.try_lock(name) is not None
+
+
+@pytest.mark.long
+def test_expired_key_is_reported_as_expired(service, agent, key_file, name):
+    client = agent.client(key="")
+    administer(service, lambda admin: admin.rotate_key(key_file.read_text(), overlap=0.001))
+    with pytest.raises(Unauthenticated, match="expired"):
+        client.acquire(name)

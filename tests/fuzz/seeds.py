@@ -44,7 +44,7 @@ from tests.router.resp.lock_scripts import SCRIPTS
 from tests.router.resp.lua_programs import Program
 from tests.shard.machine.driver import Cluster, Op, frame, section
 from tests.simulation.disk import SimDisk
-from tests.support.tenants import tenant_of
+from tests.support.tenants import key_of, key_text, tenant_of
 
 PAGE: Final = Path(__file__).parents[2] / "docs" / "internals" / "protocol.md"
 
@@ -128,6 +128,14 @@ def seeds() -> dict[str, list[bytes]]:
     arrangement = Arrangement(0, (Wanted(1, (2, 3)), Committed(1, (1, 2), 5, 0), Wanted(1, (2,))))
     bodies = {Kind.ARRANGE: arrangement, Kind.JOIN: Join("0" * 12, bytes(32), 1, "identity", "host:4", down=(1,))}
     operations = [Op(kind, options=Options(change=encode(each))) for kind, each in bodies.items()]
+    key, actor = key_of(key_text("expiring")), META.tenants[0].keys[0].id
+    expiring = (
+        changes.CreateExpiringKey("tenant1", key, 5000),
+        changes.RotateKeyWithExpiry(key.id, "n" * 12, key.salt, key.digest, 1000, 9000),
+    )
+    for number, action in enumerate(expiring):
+        change = changes.Change(bytes([number]) * 16, actor, "", 1, action)
+        operations.append(Op(Kind.CHANGE, options=Options(change=encode(change))))
     arrange = frame(0, section(0, 0, operations))
     arranged = MetaMachine(META)
     arranged.apply(1, 1, build_entry(1, 5, [arrange]))

@@ -47,13 +47,14 @@ from tests.fuzz.targets_of_scripts import lua_script, resp_command, resp_pattern
 from tests.shard.machine import invariants
 from tests.shard.machine.driver import Op, frame, section
 from tests.simulation.disk import SimDisk
+from tests.support.tenants import TENANTS
 
 Target = Callable[[bytes], None]
 
 GENESIS: Final = Genesis("cluster", 1, tuple(range(4096)), (QuotaShare(1, 1, 1000, 1000, 1000),))
 _NODES: Final = tuple(messages.NodeRecord(node, f"host:{node}", f"identity {node}") for node in (1, 2, 3))
 _GROUPS: Final = (messages.GroupRecord(0, (1, 2, 3)), messages.GroupRecord(1, (1,)))
-META: Final = messages.MetaRecord(1, "cluster", _NODES, _GROUPS, messages.SlotTable(1, b""), ())
+META: Final = messages.MetaRecord(1, "cluster", _NODES, _GROUPS, messages.SlotTable(1, b""), TENANTS)
 _LENGTH: Final = struct.Struct("<I")
 
 

@@ -7,7 +7,15 @@ import asyncio
 import pytest
 from msgspec.structs import replace
 
-from holdfast.protocol.changes import Change, Changed, Note, SetTenant, SuspendTenant, decode_change
+from holdfast.protocol.changes import (
+    Change,
+    Changed,
+    Note,
+    RotateKeyWithExpiry,
+    SetTenant,
+    SuspendTenant,
+    decode_change,
+)
 from holdfast.protocol.errors import Code, Conflict, HoldfastError, InvalidArgument, OutcomeUnknown, Unavailable
 from holdfast.protocol.frames import Kind, OperationBatch, Options, decode_group_request, encode
 from holdfast.protocol.levels import COORDINATING, HARDENED, NEWEST
@@ -175,3 +183,10 @@ def test_exactly_the_operations_that_need_auditing_are_picked_from_a_batch() -> 
     options = {0: Options(steal=True), 3: another, 4: now, 5: another, 99: now}
     section = OperationBatch(1, 1, kinds, [1] * n, [""] * n, [0] * n, [0] * n, [0] * n, [0] * n, options)
     assert acts_of(section) == [1, 3, 4]
+
+
+async def test_overlap_is_rejected_below_level_6_without_reaching_the_log() -> None:
+    meta = Meta(level=HARDENED)
+    with pytest.raises(Conflict, match="level 6 on: run 'holdfast upgrade'"):
+        await meta.metadata.make(OPERATOR_ADMIN, "", RotateKeyWithExpiry("old", "new", b"", b"", 1000))
+    assert meta.got == []

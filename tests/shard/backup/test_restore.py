@@ -11,7 +11,8 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from holdfast.protocol.frames import Kind, MarkKind, Options, QuotaShare, Status
+from holdfast.protocol.changes import Change, RotateKeyWithExpiry
+from holdfast.protocol.frames import Kind, MarkKind, Options, QuotaShare, Status, encode
 from holdfast.protocol.levels import NEWEST, OLDEST, TOKENS_PER_SECOND_BITS, stamp_of
 from holdfast.protocol.names import slot_of
 from holdfast.protocol.redis_keys import FOREVER, KeyType, KeyView
@@ -129,6 +130,16 @@ def test_restore_drops_all_that_belongs_to_clients_and_keeps_history_and_totals(
     assert old.acquire("other").status == Status.UNREGISTERED
     assert [new.acquire(name).status for name in ("held", "delayed")] == [Status.OK] * 2
     assert new.acquire("past", request=bytes(16)).status == Status.OK
+
+
+def test_restore_keeps_the_expiry_of_api_keys(cluster: Machines) -> None:
+    (old,) = cluster.formation.tenants[1].keys
+    rotation = RotateKeyWithExpiry(old.id, "n" * 12, old.salt, old.digest, 1000, 9000)
+    change = Op(Kind.CHANGE, options=Options(change=encode(Change(bytes(16), old.id, "", TAKEN_MS, rotation))))
+    cluster.meta.apply(1, 1, build_entry(1, 0, [frame(0, section(0, 0, [change]))]))
+    cluster.restore()
+    ends = {key: expiry.expires_ms - TAKEN_MS for key, expiry in cluster.meta.record.key_expiries.items()}
+    assert ends == {old.id: 1000, rotation.id: 9000}
 
 
 def test_restore_keeps_redis_keys_revoked_and_lists_those_without_a_ttl(cluster: Machines) -> None:

@@ -12,12 +12,14 @@ from holdfast.protocol.changes import (
     AuditRecord,
     Change,
     Changed,
+    CreateExpiringKey,
     CreateKey,
     DeleteTenant,
     Note,
     ResumeTenant,
     RevokeKey,
     RotateKey,
+    RotateKeyWithExpiry,
     SetTenant,
     SuspendTenant,
 )
@@ -368,6 +370,8 @@ def _random_action(rng: random.Random) -> Action:
         create(tenant, key if rng.random() < 0.5 else None), SetTenant(tenant, weight=rng.randrange(3)),
         SuspendTenant(tenant), ResumeTenant(tenant), DeleteTenant(tenant), CreateKey(tenant, key), RevokeKey(key.id),
         RotateKey(key.id, new(rng.choice("abcdefgh")).id, key.salt, key.digest), Note(1, "a", tenant),
+        CreateExpiringKey(tenant, key, rng.choice([0, 1000, 9000])),
+        RotateKeyWithExpiry(key.id, new(rng.choice("abcdefgh")).id, key.salt, key.digest, rng.choice([0, 500, 9000])),
     ]  # fmt: skip
     return rng.choice(actions)
 
@@ -379,7 +383,7 @@ def test_random_changes_keep_indexes_consistent_and_restored_replica_identical(s
     for at in range(200):
         number = rng.randrange(150).to_bytes(16, "big")
         actor = RULER if rng.random() < 0.8 else new(rng.choice("abcdefgh")).id
-        change = Change(number, actor, "", at, _random_action(rng))
+        change = Change(number, actor, "", 100 * at, _random_action(rng))
         assert meta.send(change) == other.send(change)
         tenancy = meta.machine.tenancy
         assert tenancy._by_id == {tenant.id: tenant.number for tenant in tenancy.tenants.values()}

@@ -5,6 +5,7 @@ from __future__ import annotations
 
 import msgspec
 
+from holdfast.protocol._key_expiry import KeyExpiry
 from holdfast.protocol.changes import CreateKey, RevokeKey, RotateKey
 from holdfast.protocol.errors import Code
 from holdfast.protocol.frames import encode
@@ -83,8 +84,9 @@ def test_largest_cluster_record_fits_in_message() -> None:
     assert sum(len(tenant.keys) for tenant in record.tenants) == KEYS_MAX
     nodes = tuple(NodeRecord(number, "a" * ADDRESS_BYTES_MAX, "i" * 64) for number in range(1, 1001))
     groups = tuple(GroupRecord(number, tuple(range(1000, 1009))) for number in range(GROUPS_MAX + 1))
-    record = msgspec.structs.replace(record, nodes=nodes, groups=groups)
+    expiries = {key.id: KeyExpiry(LATE_MS, LATE_MS, key.id) for tenant in record.tenants for key in tenant.keys}
+    record = msgspec.structs.replace(record, nodes=nodes, groups=groups, key_expiries=expiries)
     assert len(encode(record)) < MESSAGE_BYTES_MAX
     gone = tuple(range(1 << 20, (1 << 20) + TENANTS_MAX))
-    whole = MetaDelta(0, LATE_MS, record.tenants, gone, nodes, groups, record.table)
+    whole = MetaDelta(0, LATE_MS, record.tenants, gone, nodes, groups, record.table, key_expiries=expiries)
     assert len(encode(whole)) < MESSAGE_BYTES_MAX

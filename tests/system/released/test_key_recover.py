@@ -21,3 +21,5 @@ def test_key_is_recovered_from_nodes_of_an_earlier_release(servers, earlier, tmp
     assert done.returncode == 0, done.stderr
     environment = {**os.environ, **servers.environment, "HOLDFAST_OPERATOR_KEY": done.stdout.strip()}
     assert "key.recover" in holdfast("audit", environment=environment).stdout
+    refused = holdfast("key", "rotate", done.stdout.strip(), "--overlap", "1h", environment=environment)
+    assert "run 'holdfast upgrade'" in refused.stderr, "an earlier router must not rotate without the overlap"
