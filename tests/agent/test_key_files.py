@@ -96,6 +96,10 @@ class Scene:
             await asyncio.sleep(0.01)
         return blocker, waiting
 
+    async def disconnection(self):
+        """Wait until the router has closed the connections of the old key."""
+        await until(lambda: "lost the connection" in self.agent.said(), PATIENCE_S)
+
     async def close(self, callers):
         """Close the clients together, because each may wait a second for a connection."""
         await asyncio.gather(*(caller(caller.client.close) for caller in callers))
@@ -112,15 +116,14 @@ async def scene(service, tmp_path, monkeypatch):
 
 async def rotate_with_overlap(scene):
     scene.mount((await scene.operator.rotate_key(scene.key, overlap=1)).api_key)
-    await until(lambda: "lost the connection" in scene.agent.said(), PATIENCE_S)
-    await asyncio.to_thread(scene.agent.reload)
+    await scene.disconnection()
 
 
 async def revoke_while_half_written(scene):
     key = await scene.new_key()
     scene.mount(key[:30])
     await scene.operator.revoke_key(scene.key)
-    await until(lambda: "lost the connection" in scene.agent.said(), PATIENCE_S)
+    await scene.disconnection()
     scene.mount(key)
 
 
@@ -203,15 +206,19 @@ async def test_key_of_another_tenant_is_refused_until_the_file_is_corrected(scen
 @pytest.mark.long
 async def test_process_with_only_the_revoked_key_gains_nothing_from_its_neighbours_new_key(scene):
     follower, stranger = (await scene.connect(None))[-1], (await scene.connect(scene.key))[-1]
-    kept, short = await follower.acquire("kept"), await stranger.acquire("short", ttl=3)
+    kept, short = await follower.acquire("kept", ttl=600), await stranger.acquire("short", ttl=3)
     long = await stranger.acquire("long", ttl=600)
     scene.mount(await scene.new_key())
     await scene.operator.revoke_key(scene.key)
+    await scene.disconnection()
     await follower(kept.renew)
     with pytest.raises(Unauthenticated):
         await stranger(long.renew)
     with pytest.raises(Unauthenticated):
         await stranger.acquire("new")
     await scene.other.lock(short.name, wait=PATIENCE_S).acquire()
-    assert kept.held
     assert not short.held
+    await asyncio.to_thread(scene.agent.reload)
+    await follower(kept.renew)
+    with pytest.raises(Unauthenticated):
+        await stranger(long.renew)

@@ -30,7 +30,6 @@ from holdfast.errors import (
     HoldfastError,
     InvalidArgument,
     Overloaded,
-    Throttled,
     TooLarge,
     Unauthenticated,
     VersionMismatch,
@@ -47,12 +46,13 @@ from holdfast.protocol.limits import (
 from holdfast.protocol.messages import Hello, Msg, Role, Welcome, decode_hello, decode_refusal
 from holdfast.protocol.stream import HEADER_BYTES, Splitter, pack
 from holdfast.protocol.tls import ClientTls, trust_of
-from holdfast.servers.connections import HELLO_TIMEOUT_S, Acceptor, AddressLimit, FailedLogins
+from holdfast.servers.connections import HELLO_TIMEOUT_S, Acceptor, AddressLimit
 
 from .callers import Caller, CallerEnded, caller_of, is_memory_gone, memory_of, pidfd_of
 from .connection import REQUEST_BYTES_MAX, ProcessConnection
 from .core import SWEEP_MS, Agent, Process
 from .key_client import DEFAULTS, Outlet, Reply, Settings
+from .login_limit import LoginLimit
 from .quiet import Attend
 from .revocations import apply_revocations
 from .saved import SavedAgent, SavedCaller, SavedConnection
@@ -67,10 +67,6 @@ KEY_IDLE_S: Final = 120.0
 
 This is longer than any lock delay, because the agent keeps the locks of an exited process during the delay.
 """
-WRONG_KEYS_BURST: Final = 5
-WRONG_KEYS_EVERY_S: Final = 20.0
-"""A user may send ``WRONG_KEYS_BURST`` wrong API keys in a row, and then one every ``WRONG_KEYS_EVERY_S``. The limit is
-per user because routers count the failed logins of the whole machine together."""
 SETTLE_LOOK_S: Final = 0.002
 PROCESSES_SHOWN_MAX: Final = 1_000
 
@@ -112,12 +108,12 @@ class AgentServer:
         self._key_files = key_files
         self._tunnel_keys: dict[int, str] = {}
         """The last key from each user's key file that a router accepted for a tunnel."""
-        self._accepted_keys: dict[str, None] = {}
-        """The last ``KEYS_MAX`` keys that the service accepted."""
+        self._key_changes = 0
+        """The number of KEY requests that wait for the service."""
         self._loop = asyncio.get_running_loop()
         self._acceptor = Acceptor(partial(Door, self), tls=None, on_failed=lambda address, why: None)
         self._limit = AddressLimit(CONNECTIONS_MAX, CONNECTIONS_PER_ADDRESS_MAX)
-        self._failed_logins = FailedLogins(self._loop.time, WRONG_KEYS_BURST, WRONG_KEYS_EVERY_S)
+        self._logins = LoginLimit(self._loop.time, KEYS_MAX)
         self.routers = Routers(address, self.trust)
         self._links: dict[str, KeyLink] = {}
         self._idle_timers: dict[str, asyncio.TimerHandle] = {}
@@ -199,6 +195,7 @@ class AgentServer:
     def _is_settled(self) -> bool:
         return (
             all(link.upstream.is_settled for link in self._links.values())
+            and not self._key_changes
             and all(process.is_settled for process in self.agent.processes.values())
             and not any(connection.stream.has_unsent for connection in self._connections)
         )
@@ -324,7 +321,8 @@ class AgentServer:
             raise VersionMismatch(f"the protocol version must be {PROTOCOL_VERSION}, got {hello.version}")
         door.uses_key_file = not hello.key
         hello.key = hello.key or self._present_key(door.caller, hello.identity) or self._key_for(door.caller.uid, hello)
-        self._admit_login(door.caller, hello.key)
+        if hello.key not in self._links or self._links[hello.key].welcome is None:
+            self._logins.admit(door.caller, hello.key)
         if hello.role == Role.CLIENT:
             self._spawn(self._tunnel(door, hello, body))
         elif hello.role == Role.PROCESS:
@@ -340,27 +338,6 @@ class AgentServer:
         task = self._loop.create_task(work)
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
-
-    # Failed logins.
-
-    def _admit_login(self, caller: Caller, key: str) -> None:
-        """Raise :class:`Throttled` if the key has never been valid, and the user has sent too many wrong ones."""
-        link = self._links.get(key)
-        is_genuine = key in self._accepted_keys or (link is not None and link.welcome is not None)
-        if not is_genuine and (wait_s := self._failed_logins.wait_s(f"uid {caller.uid}")):
-            text = "this user has sent too many wrong API keys"
-            raise Throttled(text, int(wait_s * 1000) + 1, "failed_logins", WRONG_KEYS_BURST)
-
-    def _login_succeeded(self, key: str) -> None:
-        self._accepted_keys.pop(key, None)
-        self._accepted_keys[key] = None
-        if len(self._accepted_keys) > KEYS_MAX:
-            del self._accepted_keys[next(iter(self._accepted_keys))]
-
-    def _login_failed(self, caller: Caller, key: str) -> None:
-        """Count a wrong key. A revoked key does not count, because its clients would lock out its replacement."""
-        if key not in self._accepted_keys:
-            self._failed_logins.failed(f"uid {caller.uid}")
 
     # Key files.
 
@@ -416,21 +393,24 @@ class AgentServer:
         known, is_new = self._known.get(process), key not in self._links
         if known is None:
             return
+        self._key_changes += 1
         try:
             if not known.sends_new_keys or split_key(key) is None:
                 raise InvalidArgument("KEY must contain an API key, and follow a HELLO with key_file_tenant")
             if is_new:
-                self._admit_login(known.caller, key)
+                self._logins.admit(known.caller, key)
             link = self._link(key)
             self._expect_use(key)
             await link.ready()
             _check_link(link, reply.upstream.core.tenant)
         except HoldfastError as error:
             if is_new and isinstance(error, Unauthenticated):
-                self._login_failed(known.caller, key)
+                self._logins.failed(known.caller, key)
             reply.set_exception(error)
             return
-        self._login_succeeded(key)
+        finally:
+            self._key_changes -= 1
+        self._logins.succeeded(key)
         if process in self._known:
             self._change_key(process, key)
             reply.done_here()
@@ -472,11 +452,11 @@ class AgentServer:
             try:
                 await link.ready()
             except (Unauthenticated, Forbidden):
-                self._login_failed(door.caller, hello.key)
+                self._logins.failed(door.caller, hello.key)
                 self._close_unused(hello.key)  # Otherwise the link would keep retrying the rejected key.
                 raise
             _check_link(link, hello.key_file_tenant)
-            self._login_succeeded(hello.key)
+            self._logins.succeeded(hello.key)
             if door.is_gone or self.is_closing:
                 self._expect_use(hello.key)
                 return
@@ -642,9 +622,9 @@ class AgentServer:
         with contextlib.suppress(HoldfastError, *UNREADABLE):
             for kind, _, _, body in Splitter().feed(first):
                 if kind == Msg.REFUSED and decode_refusal(body or b"").code in (Code.UNAUTHENTICATED, Code.FORBIDDEN):
-                    self._login_failed(door.caller, key)
+                    self._logins.failed(door.caller, key)
                 elif kind == Msg.WELCOME:
-                    self._login_succeeded(key)
+                    self._logins.succeeded(key)
                     if door.uses_key_file:
                         self._tunnel_keys[door.caller.uid] = key
                 return
