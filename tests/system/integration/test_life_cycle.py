@@ -91,6 +91,7 @@ def interrupt_each_step(make, depth, entering=True):
 
 LOCKS = {
     "lock": "client.lock(name, ttl=600)",
+    "reentrant lock": "client.lock(name, ttl=600, reentrant=True)",
     "semaphore": "client.semaphore(name, 2, ttl=600)",
     "lock of a session": "client.session(ttl=600).lock(name)",
     "once": "client.once(name, every=60, retry=True, ttl=600)",
