@@ -36,7 +36,7 @@ class ReentrantLock(Nesting, Lock):
             grant = (self._adopt(level, owner) if level.is_block else None) or self._nest(level, owner)
             if grant is None:
                 lock = self._new_lock()
-                lock.in_block = level.is_block
+                lock._owner, lock._job, lock.in_block = threading.current_thread(), current_job(), level.is_block
                 self._start(level, lock._acquire(wait_ms, path), owner)
                 return
             grant.lock._owner, grant.lock._job = threading.current_thread(), current_job()
@@ -46,7 +46,7 @@ class ReentrantLock(Nesting, Lock):
         except BaseException:
             if level in self._levels:
                 self._abandon_level(level, self._levels[level])
-            elif lock is not None and lock._is_valid:
+            elif lock is not None:
                 lock._end_interrupted_block()
             raise
 

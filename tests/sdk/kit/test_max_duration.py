@@ -15,6 +15,7 @@ from holdfast import InvalidArgument, LockLost, Reason
 ACQUIRES = {
     "lock": lambda client, **limit: client.lock("a", **limit).acquire(),
     "shared": lambda client, **limit: client.lock("a", shared=True, **limit).acquire(),
+    "reentrant": lambda client, **limit: client.lock("a", reentrant=True, **limit).acquire(),
     "lazy": lambda client, **limit: client.lock("a", release="lazy", **limit).acquire(),
     "unrenewed": lambda client, **limit: client.lock("a", ttl=600, renew=False, **limit).acquire(),
     "try_lock": lambda client, **limit: client.try_lock("a", **limit),

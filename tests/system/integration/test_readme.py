@@ -66,6 +66,8 @@ SAID = [
     r"lost STOLEN maintenance\n",
     r"shipping 7 with token \d+\n",
     r"task 0 holds it\ntask 1 holds it\ntask 2 holds it\n",
+    r"reindexing with token \d+\nediting with token \d+\n",
+    "",
     r"held 100\n",
     r"holder b'ada' free 0\ncheck True True\nnames \['reports/1'\]\nlost FORCED\n",
     r"held True 0\n",
