@@ -34,6 +34,7 @@ def build_tree(checkout: Path, revision: str, tree: Path) -> None:
     for path in _product_files(checkout):
         (tree / path).parent.mkdir(parents=True, exist_ok=True)
         shutil.copy(checkout / path, tree / path)
+    (tree / ".venv").symlink_to(sys.prefix)  # commands in the docs start with .venv/bin
 
 
 def verify_tree(checkout: Path, tree: Path) -> None:
