@@ -3,21 +3,16 @@
 The client opens a second connection and prepares the bytes of the release. A shell inherits the socket and sends these
 bytes when a pipe reports the end of the process. There is one attempt. If it fails, the leases expire.
 
-The end of a container's main process kills that shell. Such a process sends the bytes itself during the finalization of
-the interpreter, when daemon threads can no longer run Python code, unless a thread may be working in a C call.
+The end of a container's main process kills that shell. The process still must not send the bytes itself: a thread in a
+C call can work until the very end, even during the finalization of the interpreter.
 """
 
 from __future__ import annotations
 
 import contextlib
-import gc
 import os
 import subprocess
-import sys
-import threading
-import time
 import weakref
-from pathlib import Path
 from typing import Final
 
 import msgspec
@@ -45,8 +40,6 @@ It then keeps the connection open for ``DEADLINE_MS``. It runs in the background
 """
 
 _prepared: Final[weakref.WeakSet[Connector]] = weakref.WeakSet()
-raw_threads: Final[set[int]] = set()
-"""The native ids of the SDK's threads that ``threading`` does not know."""
 
 
 def release_after_exit(link: Connector, *, only_renewed: bool) -> None:
@@ -59,15 +52,12 @@ def release_after_exit(link: Connector, *, only_renewed: bool) -> None:
     _prepared.add(link)
     with contextlib.suppress(*DIAL_ERRORS, subprocess.SubprocessError, RuntimeError):
         connection = link.second_connection(FAREWELL_S)
-        with contextlib.ExitStack() as cleanup:
-            cleanup.callback(connection.abandon)
+        try:
             for number, (group, body) in enumerate(requests, 2):
                 connection.send(Msg.OPS, group, number, body)
-            data = connection.take_output()
-            if 1 in (os.getpid(), os.getppid()) and sys.platform == "linux":
-                cleanup.pop_all()
-                _send_in_finalization(connection, data, len(requests))
-            _start_sender(connection, data)
+            _start_sender(connection, connection.take_output())
+        finally:
+            connection.abandon()
 
 
 def _requests(group: GroupClient, only_renewed: bool) -> list[bytes]:
@@ -94,35 +84,3 @@ def _start_sender(connection: BlockingConnection, data: bytes) -> None:
         )  # fmt: skip
     with open(writer, "w", closefd=False) as pipe:  # Only the end of the process may close it.
         print("".join(f"\\{byte:03o}" for byte in data), file=pipe)
-
-
-def _send_in_finalization(connection: BlockingConnection, data: bytes, responses: int) -> None:
-    """Send ``data`` from the garbage collection with which the finalization begins. All modules still exist then."""
-    pid = os.getpid()
-    own_threads = {pid, *(each.native_id for each in threading.enumerate() if each.name.split(" ")[0] == "holdfast")}
-
-    def send(phase: str, _: object) -> None:
-        nonlocal responses
-        if not sys.is_finalizing() or phase != "stop":
-            return
-        with contextlib.suppress(*DIAL_ERRORS):
-            if os.getpid() == pid and _other_threads_are_parked(own_threads | raw_threads):
-                connection.unsent = data
-                until_s = time.monotonic() + FAREWELL_S
-                while responses > 0 and time.monotonic() < until_s:
-                    connection.flush()
-                    responses -= sum(kind in (Msg.ANSWERS, Msg.REFUSED) for kind, *_ in connection.receive())
-        connection.abandon()
-
-    gc.callbacks.append(send)
-
-
-def _other_threads_are_parked(own_threads: set[int | None]) -> bool:
-    """Return whether Linux shows all of the program's other threads waiting for a mutex, an event or a queue."""
-    for task in Path("/proc/self/task").iterdir():
-        with contextlib.suppress(OSError):
-            if int(task.name) in own_threads or b"futex" in (task / "wchan").read_bytes():
-                continue
-        if task.exists():
-            return False
-    return True

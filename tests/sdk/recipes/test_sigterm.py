@@ -6,6 +6,7 @@ import contextlib
 import os
 import signal
 import subprocess
+import sys
 import textwrap
 from collections.abc import Iterator
 from pathlib import Path
@@ -342,7 +343,15 @@ def check_handover_after_exit(kind: str) -> None:
         assert steps_under_successor(process, signal.SIGTERM) == 0
 
 
-@pytest.mark.parametrize("kind", mostly_long(WITH_DAEMON))
+SIMILAR_EXITS = [
+    pytest.param(kind, marks=[pytest.mark.long, pytest.mark.soak])
+    for kind in ("asyncio", "another lock of a closed client")
+]
+
+
+@pytest.mark.parametrize(
+    "kind", [*mostly_long(["a closed client", "an open client", "an ordinary exit"]), *SIMILAR_EXITS]
+)
 def test_leader_with_a_daemon_thread_releases_once_its_process_has_ended(kind: str) -> None:
     check_handover_after_exit(kind)
 
@@ -356,14 +365,14 @@ def test_release_after_exit_works_over_tls_and_through_an_agent() -> None:
 
 
 @pytest.mark.long
-@pytest.mark.skipif(not Path("/proc/self/wchan").exists(), reason="needs /proc")
-@pytest.mark.parametrize(("call", "releases"), [("threading.Event().wait", True), ("ctypes.CDLL(None).sleep", False)])
-def test_main_process_of_a_container_releases_unless_a_thread_is_in_a_c_call(call: str, releases: bool) -> None:
-    source = f"""
+@pytest.mark.skipif(sys.platform != "linux", reason="needs sem_timedwait")
+def test_main_process_of_a_container_releases_nothing_while_a_c_call_can_resume() -> None:
+    source = """
         import ctypes, holdfast._transport.after_exit
         os.getppid = lambda: 1
         holdfast._transport.after_exit._SENDER = ""  # the shell dies with the container
-        threading.Thread(target={call}, args=[600], daemon=True).start()
+        semaphore, until = (ctypes.c_long * 8)(), (ctypes.c_long * 2)(int(time.time()) + 600)
+        threading.Thread(target=ctypes.CDLL(None).sem_timedwait, args=[semaphore, until], daemon=True).start()
         with holdfast.sync.connect() as client, client.election("e", ttl=600).campaign():
             ready()
             idle()
@@ -371,7 +380,7 @@ def test_main_process_of_a_container_releases_unless_a_thread_is_in_a_c_call(cal
     with leader(source) as process, holdfast.sync.connect() as client:
         process.terminate()
         assert process.communicate(timeout=30) == (b"", b"")
-        wait_until(lambda: client.get("e").held != releases, "the lock has the expected state")
+        assert client.get("e").held
 
 
 STUCK = {

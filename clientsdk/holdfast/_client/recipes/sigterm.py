@@ -24,7 +24,7 @@ from math import ceil
 from types import FrameType
 from typing import Final
 
-from holdfast._transport import after_exit, exit_handlers
+from holdfast._transport import exit_handlers
 from holdfast._transport.threads import start_thread
 
 from .resigning import POLL_S, ms_until_succession, note_sigterm
@@ -134,7 +134,6 @@ class _Handler:
 
     def _end_in_time(self) -> None:
         """End the process after the grace period, or earlier if a leader's lease is about to end."""
-        after_exit.raw_threads.add(threading.get_native_id())
         began = repeated = time.monotonic()
         while time.monotonic() < began + exit_handlers.SIGTERM_GRACE_S and ms_until_succession() > LEASE_MARGIN_MS:
             time.sleep(POLL_S)
