@@ -24,6 +24,7 @@ from holdfast._client.client import Client
 from holdfast._client.connecting import Connecting, connect
 from holdfast._client.decorators import LockDecorator as LockDecorator
 from holdfast._client.decorators import OnceDecorator as OnceDecorator
+from holdfast._client.decorators import current_token as current_token
 from holdfast._client.info import HolderInfo, LockInfo, MarkInfo, SessionInfo
 from holdfast._client.lock import Lock, Semaphore
 from holdfast._client.recipes.claims import Claim

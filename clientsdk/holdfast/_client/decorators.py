@@ -18,6 +18,34 @@ P = ParamSpec("P")
 T = TypeVar("T")
 L = TypeVar("L", bound=BaseLock[Any])
 
+_innermost: ContextVar[Any] = ContextVar("holdfast lock of the innermost decorated call")
+
+
+def current_token() -> int:
+    """Return the fencing token of the innermost running function that a lock decorates, in asyncio or in a thread.
+
+    Returns:
+        The ``token`` of that call's lock.
+
+    Raises:
+        LockLost: If the lock was lost.
+        NotHeld: If the caller is not inside a decorated function.
+    """
+    lock = _innermost.get(None)
+    if lock is None:
+        raise NotHeld("current_token() must be called inside a function that a lock decorates: use lock.token here")
+    return cast(int, lock.token)
+
+
+@contextmanager
+def _assigned(variable: ContextVar[T], value: T) -> Iterator[None]:
+    outer = variable.set(value)
+    try:
+        yield
+    finally:
+        with suppress(ValueError):  # The garbage collector closes an abandoned coroutine in another context.
+            variable.reset(outer)
+
 
 def locked_function(lock: AbstractContextManager[Any, None], work: Callable[P, Any]) -> Callable[P, Any]:
     """Wrap ``work`` in a ``with`` block. A call for which the lock is not due returns None."""
@@ -33,7 +61,8 @@ def locked_function(lock: AbstractContextManager[Any, None], work: Callable[P, A
         try:
             with lock:
                 has_begun = True
-                return work(*args, **kwargs)
+                with _assigned(_innermost, lock):
+                    return work(*args, **kwargs)
         except NotDue:
             if has_begun:
                 raise  # Another job, called by this one, was not due.
@@ -55,7 +84,8 @@ def locked_coroutine_function(
         try:
             async with lock:
                 has_begun = True
-                return await work(*args, **kwargs)
+                with _assigned(_innermost, lock):
+                    return await work(*args, **kwargs)
         except NotDue:
             if has_begun:
                 raise
@@ -112,12 +142,8 @@ class _PerCall(Generic[L]):
             if callable(name):
                 raise InvalidName(f"the result of a name function must be a lock name, got the function {name!r}")
             lock: Any = self._create(name)
-            outer = self._current.set(lock)
-            try:
+            with _assigned(self._current, lock):
                 yield lock(work)
-            finally:
-                with suppress(ValueError):  # The garbage collector closes an abandoned coroutine in another context.
-                    self._current.reset(outer)
 
         def function(*args: Any, **kwargs: Any) -> Any:
             with locked_work(args, kwargs) as run:

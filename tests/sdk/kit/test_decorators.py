@@ -150,3 +150,29 @@ def test_decorator_without_a_name_is_explained(client):
 def test_invalid_name_fails_the_call_before_the_function_runs(client, name):
     with pytest.raises(InvalidName):
         client.lock(lambda: name)(lambda: pytest.fail("the function must not run"))()
+
+
+def test_inline_decorators_provide_the_token_of_the_innermost_call(client):
+    @client.once(lambda order_id: f"bills/{order_id}", every=60)
+    def bill(order_id):
+        return holdfast.current_token()
+
+    @client.lock(lambda order_id: f"orders/{order_id}")
+    def ship(order_id):
+        assert bill(order_id)
+        return client.check("orders/7", holdfast.current_token())
+
+    assert ship(7)
+    with pytest.raises(NotHeld):
+        holdfast.current_token()
+
+
+async def test_concurrent_calls_of_an_inline_decorator_get_their_own_tokens(holdfast_sim):
+    client = await holdfast.connect()
+
+    @client.lock("orders", shared=True)
+    async def read():
+        await client.get("orders")
+        return holdfast.current_token()
+
+    assert len(set(await asyncio.gather(read(), read()))) == 2
