@@ -52,7 +52,6 @@ class _Group:
         slots = tuple(range(GROUPS.index(number), SLOTS, len(GROUPS)))
         self.number = number
         self.machine = LockMachine(Genesis(CLUSTER, number, slots, (share,)))
-        self.tenant = self.machine._lock_table.tenants[TENANT]
         self.watches = Watches(number, self.machine)
         self.callers: dict[int, object] = {}
         """The connection (caller) that each client uses, by client number."""
@@ -110,12 +109,12 @@ class EmbeddedService:
     @property
     def last_token(self) -> int:
         """The highest fencing token so far. Set it before the first grant to choose where the tokens start."""
-        return max(group.tenant.last_token for group in self._groups.values())
+        return max(group.machine.last_token_of(TENANT) for group in self._groups.values())
 
     @last_token.setter
     def last_token(self, token: int) -> None:
         for group in self._groups.values():
-            group.tenant.last_token = token
+            group.machine.skip_tokens(TENANT, token)
 
     def _owner(self, slot: int) -> _Group:
         return self._groups[GROUPS[slot % len(GROUPS)]]

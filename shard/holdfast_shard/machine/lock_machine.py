@@ -263,6 +263,14 @@ class LockMachine(BaseMachine):
         self.noteworthy.clear()
         return taken
 
+    def last_token_of(self, number: int) -> int:
+        return self._lock_table.tenants[number].last_token
+
+    def skip_tokens(self, number: int, last_token: int) -> None:
+        """Continue a tenant's tokens above ``last_token``. This bypasses the log, so only the test kit may call it."""
+        tenant = self._lock_table.tenants[number]
+        tenant.last_token = max(tenant.last_token, last_token)
+
     def tenant_numbers(self) -> list[int]:
         return list(self._lock_table.tenants)
 
