@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, field
-from typing import Final
+from typing import Any, Final
+from weakref import WeakSet
 
 
 @dataclass
@@ -15,6 +16,13 @@ class Usage:
     """The token of each resource that ``postgresql.fence`` has committed in a test, ahead of its transaction."""
     left_over: dict[str, int] = field(default_factory=dict)
     """The part of ``committed`` that stems from earlier tests, and that the present test has not reached."""
+    real_links: WeakSet[Any] = field(default_factory=WeakSet)
+    """The links that have kept locks of a real cluster during a test."""
+
+    @property
+    def has_only_test_tokens(self) -> bool:
+        """Whether a test is running without a real holder beside it, whose tokens must never be undone."""
+        return self.is_in_test and all(link.core.closed for link in self.real_links)
 
 
 usage: Final = Usage()

@@ -145,7 +145,7 @@ def fence(connection: Any, resource: str, token: int) -> Coroutine[Any, Any, Non
             if driver.is_idle():
                 # The library keeps its transaction, with the same isolation level. The commit unlocks the resource.
                 yield from driver.execute_all(*before, check, ("COMMIT AND CHAIN", None), check)
-                if usage.is_in_test:
+                if usage.has_only_test_tokens:
                     usage.committed[resource] = token
             else:
                 for statement in before:
@@ -190,7 +190,7 @@ def _checks(resource: str, token: int) -> list[Statement]:
     of two tests' tenants are unrelated.
     """
     check = (_FENCE, (resource, token))
-    left_over = usage.left_over.get(resource, 0) if usage.is_in_test else 0
+    left_over = usage.left_over.get(resource, 0) if usage.has_only_test_tokens else 0
     if token < left_over:
         return [(_LOWER, (token, resource, left_over)), check]
     usage.left_over.pop(resource, None)

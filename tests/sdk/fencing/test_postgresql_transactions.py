@@ -16,6 +16,7 @@ from sqlalchemy.orm import Session
 
 import holdfast
 import holdfast.sync
+from holdfast.cluster import LocalCluster, Shape
 from holdfast.fencing import TokenTooOld, postgresql
 from holdfast.testing import SyncSimulation, fresh_tenant, local_cluster
 from tests.sdk.fencing.cutting_proxy import CuttingProxy, every_cut
@@ -268,3 +269,18 @@ async def test_token_of_an_earlier_test_is_undone_inside_an_asyncpg_transaction_
                 await postgresql.fence(connection, "total", 5)
     finally:
         await connection.close()
+
+
+@pytest.mark.long
+def test_kit_never_undoes_the_token_of_a_real_holder(url):
+    with (
+        LocalCluster(shape=Shape(1, 1, 1)) as cluster,
+        holdfast.sync.connect(cluster.url, cluster.api_key) as client,
+        client.lock("real") as lock,
+        psycopg.connect(url) as store,
+    ):
+        with SyncSimulation():
+            postgresql.fence(store, "real", lock.token)
+            store.commit()
+        with SyncSimulation(), pytest.raises(TokenTooOld):
+            postgresql.fence(store, "real", lock.token - 1)
