@@ -6,6 +6,7 @@ import asyncio
 
 import pytest
 
+from holdfast._transport.api_keys import follow_file
 from holdfast.errors import InvalidArgument
 from holdfast.locust import RequestFailed
 from holdfast.locust._http import HttpClient
@@ -78,5 +79,25 @@ async def test_http_client_reads_chunks_reconnects_after_a_close_and_fails_on_a_
         client = HttpClient(server.sockets[0].getsockname(), KEY)
         assert await client.post("/", {}) == {"a": 1}
         with pytest.raises(RequestFailed, match="bad-response"):
+            await client.post("/", {})
+        await client.close()
+
+
+async def test_http_client_follows_its_key_file(tmp_path):
+    file, new_key, requests = tmp_path / "key", key_text("rotated"), []
+    file.write_text(KEY)
+
+    async def respond(reader, writer):
+        requests.append((await reader.readuntil(b"{}")).decode())
+        writer.write(b"HTTP/1.1 200 OK\r\nConnection: close\r\nContent-Length: 2\r\n\r\n{}")
+        writer.close()
+
+    async with await asyncio.start_server(respond, "127.0.0.1", 0) as server, asyncio.timeout(30):
+        client = HttpClient(server.sockets[0].getsockname(), follow_file(str(file), "the test"))
+        await client.post("/", {})
+        assert KEY in requests[0]
+        file.write_text(new_key)
+        while new_key not in requests[-1]:
+            await asyncio.sleep(0.1)
             await client.post("/", {})
         await client.close()

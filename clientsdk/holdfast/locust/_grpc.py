@@ -15,6 +15,7 @@ from holdfast.v1 import sessions_pb2, types_pb2
 from holdfast.v1.locks_pb2_grpc import LockServiceStub
 from holdfast.v1.sessions_pb2_grpc import SessionServiceStub
 
+from ._keys import Bearer
 from ._results import CONNECTION_FAILED, LISTED_MAX, TTL_S, Grant, RequestFailed
 from ._target import client_certificate, trusted_authorities
 
@@ -32,7 +33,7 @@ class GrpcClient:
 
     def __init__(self, channel: grpc.aio.Channel, api_key: str) -> None:
         self._channel = channel
-        self._metadata = (("authorization", f"Bearer {api_key}"),)
+        self._bearer = Bearer(api_key)
         self._locks = LockServiceStub(channel)
         self._sessions = SessionServiceStub(channel)
 
@@ -87,8 +88,9 @@ class GrpcClient:
         await self._channel.close()
 
     async def _call(self, method: Any, request: Any, wait_s: float = 0.0) -> Any:
+        metadata = (("authorization", self._bearer.header()),)
         try:
-            return await method(request, metadata=self._metadata, timeout=wait_s + TIMEOUT_S)
+            return await method(request, metadata=metadata, timeout=wait_s + TIMEOUT_S)
         except grpc.aio.AioRpcError as error:
             raise failure_of(error) from None
 

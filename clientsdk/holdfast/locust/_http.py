@@ -11,6 +11,7 @@ from urllib.parse import quote
 
 from holdfast.protocol.addresses import join_address
 
+from ._keys import Bearer
 from ._results import LISTED_MAX, TTL_MS, TTL_S, Grant, RequestFailed
 
 RESPONSE_BYTES_MAX: Final = 16 << 20
@@ -102,7 +103,8 @@ class HttpClient:
         self._tls = tls
         self._base = base
         host = join_address(*address)
-        self._head = f"Host: {host}\r\nAuthorization: Bearer {api_key}\r\nContent-Type: application/json\r\n"
+        self._bearer = Bearer(api_key)
+        self._head = f"Host: {host}\r\nContent-Type: application/json\r\n"
         self._connections: list[HttpConnection] = []
         self._idle: list[HttpConnection] = []
 
@@ -161,7 +163,8 @@ class HttpClient:
             connection.close()
 
     async def _send(self, method: str, path: str, body: str = "") -> Any:
-        request = f"{method} {self._base}{path} HTTP/1.1\r\n{self._head}Content-Length: {len(body)}\r\n\r\n{body}"
+        head = f"{self._head}Authorization: {self._bearer.header()}\r\n"
+        request = f"{method} {self._base}{path} HTTP/1.1\r\n{head}Content-Length: {len(body)}\r\n\r\n{body}"
         connection = await self._connection()
         try:
             status, content = await connection.request(request.encode())
