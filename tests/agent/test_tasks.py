@@ -454,3 +454,18 @@ async def test_acquire_continues_through_a_router_when_the_agent_exits(service, 
         await asyncio.to_thread(agent.start)
         async with lock:
             assert lock.held_by == "agent"
+
+
+async def test_blocked_event_loop_stops_relying_on_its_lock_at_max_duration(client, name):
+    lock = await client.lock(name, max_duration=0.1).acquire()
+    time.sleep(0.11)  # noqa: ASYNC251 - the test blocks the loop
+    assert not lock.held
+
+
+@pytest.mark.long
+@pytest.mark.soak
+async def test_agent_does_not_renew_for_a_blocked_event_loop_after_max_duration(service, client, name):
+    with holdfast.sync.connect(service.url, service.api_key) as rival:
+        lock = await client.lock(name, ttl=6, max_duration=0.1).acquire()
+        time.sleep(7.5)  # noqa: ASYNC251 - the test blocks the loop
+        assert not rival.get(lock.name).held

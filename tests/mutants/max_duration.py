@@ -22,7 +22,8 @@ MUTANTS = (
     ),
     Mutant(
         "an agent's deadline that ignores max_duration", Promise.ONE_HOLDER,
-        patch(AgentHold, "_limited_deadline_ms", property(lambda self: self.deadline_ms)), (_SEEDS,),
+        patch(AgentHold, "_limited_deadline_ms", property(lambda self: self.deadline_ms)),
+        (_SEEDS, Selection(("tests/agent/test_tasks.py",))),
     ),
     Mutant(
         "a holder that is not notified at its max_duration", Promise.TOLD,

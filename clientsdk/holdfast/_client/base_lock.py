@@ -397,6 +397,8 @@ class BaseLock(Shared[Owner]):
             self._rearm()
         self._released_by_id = None
         self.handed_out = self._awaits_release = False
+        if self._max_duration_ms:  # A blocked holder cannot release, so its agent must stop renewing by itself.
+            hold.limit_silence(self._max_duration_ms)
         waiter = self._link.waiter()
         listener = weakref.proxy(self)  # so that __del__ notices an object that the program has dropped
         reporter = self._link.reporter

@@ -16,10 +16,9 @@ from holdfast._client.reprs import client_repr
 from holdfast._client.revoking import force_release, notify_of_steal
 from holdfast._steps.gate import GATE_KEPT
 from holdfast._sync.process import ProcessClient
-from holdfast._util.arguments import Release, Seconds, max_duration_ms_of, max_hold_ms_of
+from holdfast._util.arguments import Release, Seconds, max_hold_ms_of
 from holdfast._util.blocks import Block, watch_block, watched
 from holdfast.errors import LockTimeout
-from holdfast.protocol.agent import MAX_HOLD_MS_MAX
 from holdfast.protocol.limits import LIST_PAGE_MAX
 
 from .lock import Lock
@@ -171,7 +170,7 @@ class Client:
                 max_duration=max_duration,
             )  # fmt: skip
             return LockDecorator(name, create)
-        max_hold_ms = 0 if max_hold is None and max_duration is None else _max_hold_ms(max_hold, max_duration)
+        max_hold_ms = 0 if max_hold is None else max_hold_ms_of(max_hold)
         if session is not None:
             return session.lock(
                 name, wait=wait, shared=shared, metadata=metadata, lock_delay=lock_delay, reentrant=reentrant,
@@ -308,7 +307,7 @@ class Client:
                 max_duration=max_duration,
             )  # fmt: skip
             return LockDecorator(name, create)
-        max_hold_ms = 0 if max_hold is None and max_duration is None else _max_hold_ms(max_hold, max_duration)
+        max_hold_ms = 0 if max_hold is None else max_hold_ms_of(max_hold)
         if session is not None:
             return session.semaphore(
                 name, capacity, permits, wait=wait, metadata=metadata, lock_delay=lock_delay, release=release,
@@ -382,7 +381,7 @@ class Client:
         """
         holder, core = (self._holder, None) if session is None else (self._process, session._core)
         lock = new_steal(Lock, holder.link, name, ttl, wait, metadata, core() if core else None, reason, now, renew)
-        lock._limited_to(max_duration)._bind(holder, core, _max_hold_ms(None, max_duration)).acquire()
+        lock._limited_to(max_duration)._bind(holder, core, 0).acquire()
         lock.end_steal()
         if now and (agent := self._holder.agent_core) is not None:
             self._process.run(notify_of_steal(self._client._link, name, lock._hold.token, reason, agent))
@@ -820,14 +819,3 @@ class Client:
             Unavailable: If the service did not respond within the client's ``timeout``.
         """
         return self._process.iterate(self._client.sessions(page=page))
-
-
-def _max_hold_ms(max_hold: Seconds | None, max_duration: Seconds | None) -> int:
-    """Return how long an agent may renew the lock of a silent process, or 0 for the agent's own limit.
-
-    A stopped process cannot release its lock after ``max_duration``, so the agent must stop renewing it by itself.
-    """
-    max_hold_ms = 0 if max_hold is None else max_hold_ms_of(max_hold)
-    if max_duration is None:
-        return max_hold_ms
-    return min(max_hold_ms or MAX_HOLD_MS_MAX, max_duration_ms_of(max_duration))

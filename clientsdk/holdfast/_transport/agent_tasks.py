@@ -59,7 +59,7 @@ class TaskHold(AgentHold):
 
     def acquire(self, waiter: Waiter, listener: Listener | None) -> None:
         self._grant = waiter
-        self._max_hold_ms, self._reserve_ms = self.ttl_ms, self.ttl_ms * RESERVE
+        self._max_hold_ms, self._reserve_ms = min(self.ttl_ms, self._silence_limit_ms), self.ttl_ms * RESERVE
         super().acquire(waiter, listener)
 
     def fail_wait(self, error: HoldfastError) -> None:

@@ -19,7 +19,16 @@ from weakref import WeakValueDictionary
 from msgspec.structs import astuple
 
 from holdfast.errors import ClientClosed, HoldfastError, LockLost, LockTimeout, NotHeld, OutcomeUnknown, Unavailable
-from holdfast.protocol.agent import Acquire, AgentMsg, ClaimedHold, Look, Release, decode_granted, decode_held
+from holdfast.protocol.agent import (
+    MAX_HOLD_MS_MAX,
+    Acquire,
+    AgentMsg,
+    ClaimedHold,
+    Look,
+    Release,
+    decode_granted,
+    decode_held,
+)
 from holdfast.protocol.frames import Options, Reason, encode
 from holdfast.protocol.limits import WAIT_MS_MAX
 
@@ -87,9 +96,9 @@ class AgentHold:
 
     __slots__ = (
         "__weakref__", "_alive_ms", "_asked_ms", "_id", "_listener", "_look_ms", "_max_hold_ms", "_quiet_ms",
-        "_releases_later", "_reserve_ms", "_waiter", "_way", "core", "deadline_ms", "duration", "is_released", "name",
-        "options", "reason", "refresh_ms", "refreshing_ms", "renews", "session", "state", "text", "token", "trace",
-        "ttl_ms", "wait_ms",
+        "_releases_later", "_reserve_ms", "_silence_limit_ms", "_waiter", "_way", "core", "deadline_ms", "duration",
+        "is_released", "name", "options", "reason", "refresh_ms", "refreshing_ms", "renews", "session", "state", "text",
+        "token", "trace", "ttl_ms", "wait_ms",
     )  # fmt: skip
 
     def __init__(
@@ -131,6 +140,8 @@ class AgentHold:
         self._listener: Listener | None = None
         self._waiter: Waiter | None = None
         self._max_hold_ms = 0
+        self._silence_limit_ms = MAX_HOLD_MS_MAX
+        """The shorter of the lock's ``max_hold`` and ``max_duration``."""
         self._reserve_ms = 0.0
         """The lease time that the hold tries to have left at any moment."""
         self._id = 0
@@ -252,7 +263,8 @@ class AgentHold:
         return self._id
 
     def limit_silence(self, max_hold_ms: int) -> None:
-        self._max_hold_ms = max_hold_ms
+        if max_hold_ms:
+            self._max_hold_ms = self._silence_limit_ms = min(self._silence_limit_ms, max_hold_ms)
 
     @property
     def listener(self) -> Listener | None:

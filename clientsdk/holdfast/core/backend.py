@@ -128,7 +128,7 @@ class BackendHold(Protocol):
         """Replace the listener that was passed to :meth:`acquire`."""
 
     def limit_silence(self, max_hold_ms: int) -> None:
-        """Set how long an agent renews the lock without a sign of life from this process."""
+        """Shorten the time for which an agent renews the lock without a sign of life from this process."""
 
     def limit_duration(self, duration: DurationLimit) -> None:
         """Make the current grant end at the limit. Do nothing if the lock is not held."""
