@@ -42,6 +42,7 @@ STATES = (
     "ended, timed_out",
     "expired under a partition",
     "held by one of several tasks",
+    "nested by its task",
     "held twice by its session",
     "journal rotted",
     "known absent",

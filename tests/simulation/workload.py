@@ -150,6 +150,10 @@ class Mine:
         return self.lock.remaining() if self.lock is not None else 0.0
 
 
+def _nests(step: Step) -> bool:
+    return step.number % 2 == 1
+
+
 def _release_of(step: Step) -> Literal["eager", "lazy"]:
     return "lazy" if step.number == LAZY_NUMBER else "eager"
 
@@ -280,7 +284,7 @@ class SdkWorker:
 
     async def together(self, step: Step) -> None:
         """Share one lock object between several tasks, one of which may be cancelled at any moment."""
-        lock = self._lock(step)
+        lock = self._lock(step, reentrant=_nests(step))
         tasks = [asyncio.ensure_future(self._turn(step, lock, number)) for number in range(TASKS)]
         if step.flag:
             await asyncio.sleep(step.hold * 1.5)
@@ -298,7 +302,13 @@ class SdkWorker:
                 mine.lock = lock._mine()
                 ask.granted()
                 self._watch.world.count("state: held by one of several tasks")
-                await self._stay(step)
+                if _nests(step):
+                    async with lock, self._lock(step, reentrant=True):
+                        self._watch.world.count("state: nested by its task")
+                        await self._stay(step)
+                    await asyncio.sleep(0)
+                else:
+                    await self._stay(step)
         except (LockTimeout, Unavailable):
             ask.taken_back()
             raise
