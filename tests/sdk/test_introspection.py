@@ -71,6 +71,7 @@ def test_call_continues_in_its_caller_but_not_in_its_repetition():
     assert [probes.is_same_site(paths[0], path) for path in paths] == [True, True, False]
 
 
+@pytest.mark.skipif(sys.gettrace() is not None, reason="a traced call is identified by its frame")
 def test_call_path_keeps_no_variable_alive():
     def job(variable):
         return weakref.ref(variable), probes.call_path(get_frame())
@@ -100,6 +101,15 @@ async def test_arguments_result_and_context_of_a_task_are_found():
     assert not probes.has_returned(task, [value])
     await task
     assert probes.has_returned(task, [value])
+
+
+async def test_task_that_will_release_is_recognized():
+    async def release():
+        asyncio.Semaphore().release()
+
+    tasks = [asyncio.create_task(each) for each in (release(), asyncio.sleep(0))]
+    assert list(map(probes.calls_release, tasks)) == [True, False]
+    await asyncio.gather(*tasks)
 
 
 async def test_variables_of_the_caller_are_found():

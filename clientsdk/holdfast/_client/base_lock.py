@@ -105,7 +105,7 @@ class BaseLock(Shared[Owner]):
         session: SessionOfLocks | None,
         renew: bool,
     ) -> None:
-        self._owner = self._others = self._unreported_loss = None
+        self._owner = self._others = self._unreleased = self._is_release_counted = self._waits_behind = None
         self._path: CallPath | None = None
         """The call that has acquired through this object. It is None once a block has the grant."""
         self.handed_out = self.in_block = self._awaits_release = self._is_lazy = False
@@ -218,7 +218,7 @@ class BaseLock(Shared[Owner]):
 
     def _reset(self) -> None:
         """Forget all grants and the tasks or threads that acquired them. The caller must replace the hold."""
-        self._owner = self._others = self._lost = self._released_by_id = self._path = self._unreported_loss = None
+        self._owner = self._others = self._lost = self._released_by_id = self._path = self._unreleased = None
         self.handed_out = self.in_block = self._is_named = self._awaits_release = self._asks = False
 
     @property
@@ -396,7 +396,7 @@ class BaseLock(Shared[Owner]):
         if self._lost is not None:
             self._rearm()
         self._released_by_id = None
-        self.handed_out = self._awaits_release = False
+        self.handed_out = self._awaits_release = self._is_release_counted = False
         if self._max_duration_ms:  # A blocked holder cannot release, so its agent must stop renewing by itself.
             hold.limit_silence(self._max_duration_ms)
         waiter = self._link.waiter()
@@ -421,6 +421,28 @@ class BaseLock(Shared[Owner]):
     def _limit_duration(self, duration: DurationLimit) -> None:
         self._hold.limit_duration(duration)
 
+    def _expire_unless_released(self) -> None:
+        """End the grant with an ordinary loss after one more TTL, unless it already has a time limit."""
+        hold, token = self._hold, self._hold.token
+
+        def limit() -> None:
+            if self._hold is hold and hold.token == token and self._is_valid and hold.duration is None:
+                text = "a release may have been meant for it or for an earlier, lost grant: use hand_over()"
+                ttl_ms = hold.ttl_ms or int(self._remaining() * 1000)
+                self._limit_duration(DurationLimit(hold.core.clock(), ttl_ms, text))
+
+        self._link.soon(limit)
+
+    def _explain_wait(self) -> str | None:
+        """Return advice if this object's block waits for a grant that the program may have meant it to enter."""
+        other = None if self._waits_behind is None else self._waits_behind()
+        if other is None or not self.in_block or other.in_block or not other._is_valid:
+            return None
+        return (
+            f"a block on {self.name!r} waits for a grant that another caller has acquired through the same lock "
+            "object: if the block should continue under that grant, give it the result of hand_over()"
+        )
+
     def _withdraw(self, hold: BackendHold, error: BaseException) -> None:
         """Clean up after an acquire that has failed or was interrupted."""
         self._awaits_release = False  # The lock may have been granted and lost before the caller resumed.
@@ -431,6 +453,8 @@ class BaseLock(Shared[Owner]):
 
     def _note_own_hold(self, error: BaseException, hold: BackendHold) -> None:
         """Say so in a timeout of ``hold`` if the calling task or thread holds the lock itself."""
+        if isinstance(error, LockTimeout) and (advice := self._explain_wait()):
+            error.add_note(advice)
         note_own_hold = self._link.note_own_hold
         if note_own_hold and isinstance(error, LockTimeout) and error.holder_token and self._owner is not None:
             note_own_hold(error, self._owner, hold.core.signing_key)

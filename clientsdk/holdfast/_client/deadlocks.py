@@ -27,13 +27,14 @@ from holdfast.protocol.deadlocks import (
 from holdfast.protocol.frames import Options, encode
 from holdfast.protocol.messages import Msg
 
-from .ownership import AnyHold, Core, Holdings, Owner, owner_of
+from .ownership import AnyHold, Core, Holdings, Owner, explain_wait, owner_of
 
 OnDeadlock = Literal["warn", "raise"]
 
 HOLDS_MAX: Final = 1024
 """The largest number of locks that are reported for one wait."""
 LOGGED_MAX: Final = 1024
+EXPLAIN_AFTER_MS: Final = 10_000
 _ENVELOPE_BYTES: Final = 512
 
 _links: Final[weakref.WeakValueDictionary[int, Any]] = weakref.WeakValueDictionary()
@@ -161,6 +162,9 @@ class WaitReporter:
         before, self._pending = self._pending, {} if core.closing else self._find_pending()
         if self._pending or self._is_wanted:
             self.start()
+        for each in self._pending.values():
+            if core.clock() - each.seen_ms >= EXPLAIN_AFTER_MS and (advice := explain_wait(each.hold)):
+                self._warn_once(advice, "%s", advice)
         waits = self._describe([each for key, each in self._pending.items() if key in before])
         if waits and not core.connected:
             self._link.start()  # A client that holds its locks through the agent has not needed a router so far.
@@ -212,15 +216,18 @@ class WaitReporter:
                 waits.append(wait)
         return waits
 
+    def _warn_once(self, key: str, text: str, *arguments: object) -> None:
+        if key not in self._logged:
+            self._logged[key] = None
+            if len(self._logged) > LOGGED_MAX:
+                del self._logged[next(iter(self._logged))]
+            self._link.log(logging.WARNING, text, *arguments)
+
     def notified(self, body: bytes) -> None:
         """Log a deadlock once, and fail the wait that the router has chosen."""
         notice = decode_deadlock_notice(body)
         found, text = notice.deadlock, describe(notice.deadlock)
-        if found.id not in self._logged:
-            self._logged[found.id] = None
-            if len(self._logged) > LOGGED_MAX:
-                del self._logged[next(iter(self._logged))]
-            self._link.log(logging.WARNING, "deadlock %s: %s", found.id, text)
+        self._warn_once(found.id, "deadlock %s: %s", found.id, text)
         for each in self._pending.values():
             if each.id == notice.victim and each.is_waiting and self._may_fail:
                 each.error = Deadlock(each.hold.name, tuple(one.waits_for for one in found.waiters), text)

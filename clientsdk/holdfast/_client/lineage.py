@@ -53,10 +53,16 @@ class AcquireCall:
         lineage = introspection.context_of(task).get(_lineage, ())
         return task is not self.task and any(each() is self.task and last >= self._number for each, last, _ in lineage)
 
+    def includes(self, task: Task) -> bool:
+        """Return whether ``task`` has made this call or descends from it."""
+        return task is self.task or self.has_started(task)
+
     def recipients(self, locks: Collection[object]) -> list[Task]:
-        """Return the running tasks that were started after this call and were given one of the lock objects."""
+        """Return the running tasks that were started after this call and were given the lock or may release it."""
         started = filter(self.has_started, asyncio.all_tasks())
-        return [task for task in started if introspection.was_started_with(task, locks)]
+        return [
+            task for task in started if introspection.was_started_with(task, locks) or introspection.calls_release(task)
+        ]
 
     def has_returned_to(self, task: Task, locks: Collection[object]) -> bool:
         """Return whether the calling task has ended, and the running function of ``task`` had awaited it."""

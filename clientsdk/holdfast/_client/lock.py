@@ -154,6 +154,12 @@ class Lock(BaseLock[_Task]):
     def _is_orphaned(self) -> bool:
         return super()._is_orphaned and (self._behind is None or self._behind.done()) and self._caller is None
 
+    def _heir_test(self) -> Callable[[_Task], bool] | None:
+        return None if self._call is None else self._call.includes
+
+    def _is_of_caller(self, owner: _Task) -> bool:
+        return super()._is_of_caller(owner) or self._is_of(direct_awaiter(owner))
+
     def _forget_owner(self) -> None:
         self._owner, self._behind, self._callers = None, None, ()
 
@@ -198,7 +204,8 @@ class Lock(BaseLock[_Task]):
             return not self._recipients(call, place)
         # A task that runs only the acquire counts as the acquiring task, unless it is a helper that asyncio started.
         has_ended = place._caller is None if call.task is not runner and place._behind else call.task.done()
-        return has_ended and call.has_started(owner) and self._recipients(call, place) == [owner]
+        is_given = has_ended and call.has_started(owner) and introspection.was_started_with(owner, locks)
+        return is_given and self._recipients(call, place) == [owner]
 
     def _recipients(self, call: AcquireCall, place: Self) -> list[_Task]:
         """Return the tasks that may be working under the grant. A task that waits for its own grant is not."""
@@ -389,7 +396,7 @@ class Lock(BaseLock[_Task]):
             Unavailable: If the service could not be reached in time. The release continues in the background.
         """
         hold = self._hold
-        if self._unreported_loss is not None:
+        if self._unreleased or self._others:
             self._check_late_release(self._link.current_task())
         if self._others is not None:
             try:
@@ -477,7 +484,13 @@ class Lock(BaseLock[_Task]):
         task = self._link.current_task()
         assert task is not None, "coroutines run in tasks"
         place = self
-        if self._others is not None or not self.idle or self.in_block or self._awaits_release:
+        if (
+            self._others is not None
+            or self._asks
+            or self._hold.state is not IDLE
+            or self.in_block
+            or self._awaits_release
+        ):
             place = self._entrance(task)
             self._bequeath(place)
         if place.in_block:
@@ -504,7 +517,7 @@ class Lock(BaseLock[_Task]):
     def _begin_block(self, task: _Task) -> None:
         """Make a loss cancel ``task``."""
         self.handed_out = self._cancelled = False
-        behind = self._behind = direct_awaiter(task) or self._caller
+        behind = self._behind = direct_awaiter(task) or (self._caller if self._callers else None)
         if behind is not None:
             self._cancelling_behind = behind.cancelling()
         self._cancelling = task.cancelling()

@@ -43,6 +43,15 @@ def owner_of(hold: AnyHold) -> Owner | None:
     return None if owner is None or owner.done() else owner
 
 
+def explain_wait(hold: AnyHold) -> str | None:
+    """Return advice if the hold waits because its block was not allowed to enter an existing grant."""
+    lock = _lock_of(hold)
+    try:
+        return None if lock is None else lock._explain_wait()
+    except ReferenceError:
+        return None
+
+
 def _lock_of(hold: AnyHold) -> BaseLock[Any] | None:
     listener = hold.listener
     try:

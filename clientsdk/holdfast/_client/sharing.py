@@ -11,12 +11,28 @@ One rule decides which ``with`` block enters an existing grant:
 
 from __future__ import annotations
 
-from typing import Generic, Self, TypeVar
+import weakref
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Any, Final, Generic, Self, TypeVar
 
 from holdfast.errors import LockLost, NotHeld
 
 Owner = TypeVar("Owner")
 """A task or a thread that acquires a lock."""
+LOSSES_MAX: Final = 64
+"""The most lost grants for which a lock object expects a late release."""
+
+
+@dataclass(eq=False)
+class _LostGrant:
+    """A lost grant whose lock object was reused or forgotten before its release."""
+
+    error: LockLost | NotHeld
+    is_heir: Callable[[Any], bool] | None
+    copy: weakref.ref[Shared[Any]] | None = None
+    """The forgotten lock object, through which the program may still release the grant."""
+    is_released: bool = False
 
 
 class Shared(Generic[Owner]):
@@ -26,14 +42,26 @@ class Shared(Generic[Owner]):
     the same arguments, which waits for its turn in the service like any other lock.
     """
 
-    __slots__ = ("_awaits_release", "_others", "_owner", "_unreported_loss", "handed_out", "in_block")
+    __slots__ = (
+        "_awaits_release",
+        "_is_release_counted",
+        "_others",
+        "_owner",
+        "_unreleased",
+        "_waits_behind",
+        "handed_out",
+        "in_block",
+    )
 
     _owner: Owner | None
     """The task or thread that has acquired this object, or is about to."""
     _others: dict[Owner | Self, Self] | None
     """The lock objects of the other tasks or threads, oldest first. One that has no owner is its own key."""
-    _unreported_loss: LockLost | NotHeld | None
-    """The error for a late release of a lost grant whose lock object has been reused or forgotten."""
+    _unreleased: list[_LostGrant] | None
+    _is_release_counted: bool | None
+    """Whether this grant is already in ``_unreleased``, or a release that was rejected may have been meant for it."""
+    _waits_behind: weakref.ref[Self] | None
+    """The lock object with the grant that the latest block was not allowed to enter."""
     _awaits_release: bool
     """Whether the grant was ended from outside, but its task or thread has not yet called release or left its block."""
     handed_out: bool
@@ -70,6 +98,17 @@ class Shared(Generic[Owner]):
         raise NotImplementedError
 
     def _not_held(self) -> LockLost | NotHeld:
+        raise NotImplementedError
+
+    def _heir_test(self) -> Callable[[Owner], bool] | None:
+        """Return a test of whether a task has made the acquire of this object, or was started by it afterwards."""
+        return None
+
+    def _is_of_caller(self, owner: Owner) -> bool:
+        """Return whether the running code, which ``owner`` runs, is known to work for the grant of this object."""
+        return self._is_of(owner) or ((is_heir := self._heir_test()) is not None and is_heir(owner))
+
+    def _expire_unless_released(self) -> None:
         raise NotImplementedError
 
     def _forget_owner(self) -> None:
@@ -183,8 +222,10 @@ class Shared(Generic[Owner]):
         for place in grants:
             self._assign(place, None)
         if found is None:
-            return self._place(owner)
-        self._assign(found, owner)
+            found = self._place(owner)
+            found._waits_behind = next((weakref.ref(place) for place in grants + others), None)
+        else:
+            self._assign(found, owner)
         return found
 
     def _assign(self, place: Self, owner: Owner | None) -> None:
@@ -200,23 +241,45 @@ class Shared(Generic[Owner]):
     def _tidy(self) -> None:
         """Forget the copies of this lock object that no task or thread uses any more."""
         if self._others:
-            kept = {}
-            for owner, other in self._others.items():
-                if other._is_used:
-                    kept[owner] = other
-                else:
-                    self._keep_loss_of(other)
-            self._others = kept or None
+            self._keep_only(lambda place: place._is_used)
+            self._others = self._others or None
+
+    def _keep_only(self, is_needed: Callable[[Self], bool]) -> None:
+        kept = {}
+        for owner, other in (self._others or {}).items():
+            if is_needed(other):
+                kept[owner] = other
+            else:
+                self._keep_loss_of(other)
+        self._others = kept
 
     # Late releases.
 
     def _keep_loss_of(self, place: Self) -> None:
-        if place._is_granted or place._awaits_release:
-            self._unreported_loss = place._not_held()
+        if (place._is_granted or place._awaits_release) and not place._is_release_counted:
+            lost = _LostGrant(place._not_held(), place._heir_test())
+            if place is not self:
+                lost.copy, place._unreleased = weakref.ref(place), [lost]
+            self._unreleased = [*(self._unreleased or ()), lost][-LOSSES_MAX:]
+            place._is_release_counted = True
 
     def _check_late_release(self, owner: Owner | None) -> None:
-        """Raise if the release of a lost grant, which was left to ``owner``, would end another caller's block."""
+        """Raise if ``owner`` may be releasing a lost grant that was left to it, and would end another one instead."""
+        for lost in self._unreleased or ():
+            lost.is_released |= lost.copy is not None and lost.copy() is self
         place = self._of(owner)
-        if self._unreported_loss is not None and place.in_block and not place._is_of(owner):
-            loss, self._unreported_loss = self._unreported_loss, None
-            raise loss
+        if owner is None or place._is_of_caller(owner) or (place._is_granted and not place._is_valid):
+            return
+        if place._is_valid:
+            self._tidy()
+        self._unreleased = [each for each in self._unreleased or () if not each.is_released]
+        if not self._unreleased:
+            return
+        inherited = [each for each in self._unreleased if each.is_heir is not None and each.is_heir(owner)]
+        loss = inherited[-1] if inherited else self._unreleased[0]
+        self._unreleased.remove(loss)
+        if place._is_valid and not (inherited or place.in_block):
+            # If the program never releases lost grants, no further release will come for this one.
+            place._is_release_counted = True
+            place._expire_unless_released()
+        raise loss.error

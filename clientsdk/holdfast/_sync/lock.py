@@ -153,6 +153,9 @@ class Lock(BaseLock[threading.Thread]):
             return False
         return place.handed_out or place._path is None or continues_call(place._path, (self, place))
 
+    def _is_of_caller(self, owner: threading.Thread) -> bool:
+        return self._owner is owner and self._job == current_job()
+
     def _disown_earlier_jobs(self, thread: threading.Thread, job: object) -> None:
         """Take from a pool thread the lock objects that it has used for other jobs."""
         for place in self._places:
@@ -369,7 +372,8 @@ class Lock(BaseLock[threading.Thread]):
             OutcomeUnknown: If no response arrived in time. The release continues in the background.
             Unavailable: If the service could not be reached in time. The release continues in the background.
         """
-        if self._unreported_loss is not None:
+        if self._unreleased or self._others:
+            self._mine()  # After a fork, this replaces the mutex.
             with self._sharing:
                 self._check_late_release(threading.current_thread())
         self._end_grant(type(self).give_up)
@@ -474,7 +478,7 @@ class Lock(BaseLock[threading.Thread]):
         thread, job = threading.current_thread(), current_job()
         try:
             with self._sharing:
-                is_unused = self.idle and not (self.in_block or self._awaits_release)
+                is_unused = self._hold.state is IDLE and not (self._asks or self.in_block or self._awaits_release)
                 if is_unused and self._others is None:
                     self._owner = thread
                 else:

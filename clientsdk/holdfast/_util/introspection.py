@@ -112,12 +112,17 @@ def was_started_with(task: Task, wanted: Iterable[object]) -> bool:
     return _contains(values, wanted)
 
 
+def calls_release(task: Task) -> bool:
+    """Return whether the task's main function mentions a method named ``release``."""
+    return (root := _root_of(task)) is not None and "release" in root.f_code.co_names
+
+
 # Calls.
 
 CallPath = tuple[list[tuple[CodeType, int]], object]
 """The code and position of each running function, innermost first, and the marker of the innermost call.
 
-It refers to no frame, because a frame would keep the program's variables alive, including a lock that it has dropped.
+It refers to a frame only under a tracer, because a frame keeps the program's variables alive, including a dropped lock.
 """
 
 
@@ -126,12 +131,11 @@ def call_path(frame: Any, task: Task | None = None) -> CallPath:
     while frame.f_code.co_name in _EXPRESSIONS:
         frame = frame.f_back
     # Frames have no weak references, and the next call of a function reuses the id. A trace function that does nothing
-    # tells the calls apart. Python calls it only under a debugger or tracer, whose own function is left in place.
-    marker = frame.f_trace
-    if marker is None:
-        marker = frame.f_trace = lambda *_: None
-    elif sys.gettrace() is not None:
-        marker = None
+    # tells the calls apart. A debugger or coverage tracer needs that attribute for itself.
+    if sys.gettrace() is None:
+        marker = frame.f_trace = frame.f_trace or (lambda *_: None)
+    else:
+        marker = frame
     sites, root = [], _root_of(task)
     while frame is not None:
         sites.append((frame.f_code, frame.f_lasti))
@@ -158,15 +162,16 @@ def continues_call(path: CallPath, passed: Iterable[object], task: Task | None =
     """
     sites, marker = path[0][::-1], path[1]
     frames = _stack(get_frame(1), task)
-    if marker is not None and any(frame.f_trace is marker for frame in frames):
+    if marker is not None and any(marker is frame or marker is frame.f_trace for frame in frames):
         return True
-    while frames and _package_of(frames[-1]) in ("holdfast", "contextlib"):
+    while frames and _enters_for_caller(frames[-1]):
         frames.pop()
     for depth, (frame, (code, position)) in enumerate(zip(frames, sites, strict=False), 1):
         if frame.f_code is not code:
             return frame.f_code.co_name == code.co_name == "<module>"  # two inputs at an interactive prompt
         if depth == len(sites):
-            return marker is None or sys.gettrace() is not None  # A tracer replaces the marker.
+            # A debugger that was attached since the acquire has replaced the marker.
+            return marker is None or (type(marker) is not FrameType and sys.gettrace() is not None)
         if depth == len(frames):
             return True
         if frame.f_lasti != position:
@@ -174,6 +179,12 @@ def continues_call(path: CallPath, passed: Iterable[object], task: Task | None =
             is_repeated = frames[depth].f_code is sites[depth][0] and _package_of(frames[depth]) != "asyncio"
             return frame.f_lasti > position and not is_repeated and _contains(arguments, passed)
     return False
+
+
+def _enters_for_caller(frame: FrameType) -> bool:
+    """Return whether the frame belongs to the SDK or to a context manager, so that the block is in its caller."""
+    entry = frame.f_back if generator_id(frame) and frame.f_back else frame
+    return _package_of(frame) in ("holdfast", "contextlib") or entry.f_code.co_name in ("__enter__", "__aenter__")
 
 
 def is_same_site(one: CallPath, other: CallPath) -> bool:

@@ -37,16 +37,17 @@ class LimitedHold(Protocol):
 class DurationLimit:
     """The time at which a grant ends, however often its lease is renewed."""
 
-    __slots__ = ("_duration_ms", "until_ms")
+    __slots__ = ("_duration_ms", "_text", "until_ms")
 
-    def __init__(self, now_ms: float, duration_ms: int) -> None:
+    def __init__(self, now_ms: float, duration_ms: int, text: str = "") -> None:
+        self._text = text
         self._duration_ms = duration_ms
         self.until_ms = now_ms + duration_ms
 
     @property
     def text(self) -> str:
         """The explanation of the loss."""
-        return f"it was held for its max_duration of {self._duration_ms / 1000:.12g} s"
+        return self._text or f"it was held for its max_duration of {self._duration_ms / 1000:.12g} s"
 
     def explain(self, reason: Reason, text: str, now_ms: float) -> str:
         """Return the explanation of a loss. A blocked holder may learn of an expiry before the limit's timer runs."""

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
+import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
 
@@ -144,6 +146,110 @@ async def test_late_release_by_a_background_task_does_not_end_the_next_block(sim
     await asyncio.create_task(next_request())
 
 
+@pytest.mark.parametrize("order", [(0, 1), (1, 0)])
+@pytest.mark.parametrize(
+    "make", [lambda c: c.lock("a"), lambda c: c.lock("a", reentrant=True), lambda c: c.lock_all(["a"])]
+)
+async def test_each_background_task_releases_only_the_grant_of_its_request(sim, make, order):
+    lock = make(await holdfast.connect())
+
+    async def release(may_end):
+        await may_end.wait()
+        await asyncio.shield(lock.release())
+
+    async def request():
+        await lock.acquire()
+        return (may_end := asyncio.Event()), asyncio.create_task(release(may_end))
+
+    jobs = await asyncio.gather(request())
+    await sim.expire("a")
+    jobs += await asyncio.gather(request())
+    for number in order:
+        jobs[number][0].set()
+        await sim.advance(40)
+        assert await lock.locked() == (number == order[0] == 0)
+    assert [type(task.exception()) for _, task in jobs] == [LockLost, type(None)]
+
+
+@pytest.mark.parametrize("is_released", [False, True])
+def test_release_that_may_be_late_leaves_the_next_grant_for_one_ttl(holdfast_sync_sim, sync_lock, is_released):
+    with ThreadPoolExecutor(1) as pool:
+        pool.submit(sync_lock.acquire).result()
+        holdfast_sync_sim.expire("a")
+        assert sync_lock.lost.wait(30)
+        pool.submit(sync_lock.acquire).result()
+        assert isinstance(pool.submit(sync_lock.release).exception(), LockLost)
+        assert sync_lock.owned()
+        if is_released:
+            sync_lock.release()
+        else:
+            holdfast_sync_sim.advance(70)
+        pool.submit(sync_lock.acquire).result()
+        sync_lock.release()
+
+
+def test_lost_grant_that_was_released_through_its_own_object_delays_no_release(holdfast_sync_sim):
+    locks = holdfast.sync.connect().lock_all(["a"])
+    with ThreadPoolExecutor(1) as pool:
+        first = pool.submit(locks.acquire).result()
+        holdfast_sync_sim.expire("a")
+        assert first.lost.wait(30)
+        pool.submit(locks.acquire).result()
+    with pytest.raises(LockLost):
+        first.release()
+    locks.release()
+
+
+async def test_child_and_awaiter_wait_for_a_task_that_releases_through_an_attribute(lock):
+    class Service:
+        async def reindex(self):
+            await may_end.wait()
+            await self.lock.release()
+
+        async def request(self):
+            self.lock = await lock.acquire()
+            return asyncio.create_task(self.reindex()), asyncio.create_task(enter(lock))
+
+    may_end = asyncio.Event()
+    releaser, child = await asyncio.create_task(Service().request())
+    for stranger in (child, enter(lock)):
+        with pytest.raises(LockTimeout):
+            await stranger
+    may_end.set()
+    await releaser
+
+
+async def test_block_that_was_not_handed_the_grant_explains_its_wait(sim, caplog):
+    lock = await (await holdfast.connect()).lock("a", wait=20).acquire()
+    worker = asyncio.create_task(enter(lock))
+    await sim.advance(25)
+    assert caplog.text.count("hand_over()") == 1
+    with pytest.raises(LockTimeout, match="hand_over"):
+        await worker
+
+
+def test_block_on_a_wrapper_enters_the_grant_that_its_caller_acquired_through_the_wrapper(sync_lock):
+    class Wrapper:
+        def acquire(self):
+            return sync_lock.acquire().token
+
+        def __enter__(self):
+            return sync_lock.__enter__()
+
+        def __exit__(self, *error):
+            sync_lock.__exit__(*error)
+
+    @contextlib.contextmanager
+    def held():
+        with sync_lock:
+            yield
+
+    for manager in (Wrapper(), held()):
+        token = Wrapper().acquire()
+        with manager:
+            assert sync_lock.token == token
+
+
 async def test_handed_over_grant_keeps_its_callbacks_and_excludes_its_former_owner(sim, lock):
     losses = []
     lock.on_lost(losses.append)
@@ -173,7 +279,15 @@ async def test_second_dependency_on_a_reused_pool_thread_waits(sync_lock, run):
     assert not sync_lock.locked()
 
 
-def test_second_call_of_a_handler_in_one_thread_waits(sync_lock):
+def trace(*_):
+    return trace
+
+
+@pytest.mark.parametrize("tracer", [None, trace])
+def test_second_call_of_a_handler_in_one_thread_waits(sync_lock, tracer, request):
+    request.addfinalizer(lambda before=sys.gettrace(): sys.settrace(before))  # noqa: B008
+    sys.settrace(tracer)
+
     def handle(method):
         if method == "POST":
             sync_lock.acquire()

@@ -81,6 +81,8 @@ class RecipeSteps(BaseLock[Any], Recipe):
                 return place
             if place._has_grant and (is_own or not place._is_used):
                 replaced.append(place)
+                if not is_own:
+                    self._keep_loss_of(place)
         is_alone = all(place in replaced or not place._is_used for place in places)
         previous = self._of(owner)
         # Ended grants are remembered only while they overlap with others: see _tidy.
@@ -99,11 +101,7 @@ class RecipeSteps(BaseLock[Any], Recipe):
         One whose grant has ended is kept while its task or thread lives, so that late calls do not reach another grant.
         """
         latest = self._places[-1]
-        self._others = {
-            owner: place
-            for owner, place in (self._others or {}).items()
-            if place is latest or place._is_used or not place._is_orphaned
-        }
+        self._keep_only(lambda place: place is latest or place._is_used or not place._is_orphaned)
 
     def _another(self) -> Self:
         other = super()._another()
