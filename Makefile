@@ -62,13 +62,8 @@ COMPILED_IF_ASKED := $(if $(COMPILE),$(COMPILED))
 	@HOLDFAST_COMPILE=1 HOLDFAST_PURE_PYTHON= $(BIN)/pip install --quiet --disable-pip-version-check --no-deps --target .venv/compiled-packages . || { echo "Compiling needs a C compiler and Python's headers (Debian: apt install gcc python3-dev). To run the source files instead, add COMPILE=0."; exit 1; }
 	@mv .venv/compiling $@  # keeps the start time, so that edits during the build trigger another
 
-.PHONY: help install compiled up test test-sdk compatibility browser optional holders redis-suites digests soak monitoring stores slow elsewhere check check-macos fmt docs measure bench load load-soak compare sim mutants fuzz api coverage proto clean failover chaos zones extent recipes
-help:  ## List the targets
-	@grep -E '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:[^#]*## /\t/' | expand -t 12
-
-install: .venv/installed  ## Create .venv with Holdfast and the development tools
-
-compiled: .venv/compiled  ## Build a compiled copy of the checkout in .venv/compiled-packages (needs a C compiler)
+##@ Everyday
+.PHONY: up test check fmt docs load bench clean
 
 up: .venv/serves $(BUILD_IF_ASKED)  ## Run a local cluster with three nodes, two shard groups and one router (COMPILE=1 compiles it first)
 	$(COMPILED_IF_ASKED) $(BIN)/holdfast up
@@ -77,15 +72,38 @@ up: .venv/serves $(BUILD_IF_ASKED)  ## Run a local cluster with three nodes, two
 test: .venv/installed  ## Run the fast tests, skipping those whose optional program is missing
 	$(PYTEST) -n 5 --dist worksteal -m 'not long'
 
+check: .venv/installed  ## Check lint rules, formatting, types and import layers
+	$(BIN)/ruff check $(SOURCES)
+	$(BIN)/ruff format --check $(SOURCES)
+	$(BIN)/mypy $(PACKAGES)
+	$(BIN)/lint-imports
+
+fmt: .venv/installed  ## Format the code and apply automatic lint fixes
+	$(BIN)/ruff format $(SOURCES)
+	$(BIN)/ruff check --fix $(SOURCES)
+
+docs: .venv/docs-installed  ## Build the manual and the API reference into build/docs; any warning is an error
+	$(BIN)/sphinx-build --quiet --fresh-env --fail-on-warning --conf-dir docs --doctree-dir build/doctrees . build/docs
+	@echo "Open build/docs/index.html"
+
+load: .venv/locust-installed $(BUILD_IF_ASKED)  ## Run a Locust load test (loadtests/README.md explains the variables, such as SCENARIO, USERS and COMPILE)
+	$(COMPILED_IF_ASKED) $(BIN)/python -m loadtests.locust.run $(if $(SCENARIO),--scenario $(SCENARIO)) $(if $(THROUGH),--through $(THROUGH)) $(if $(SHAPE),--shape $(SHAPE)) $(if $(USERS),--users $(USERS)) $(if $(SECONDS),--seconds $(SECONDS)) $(if $(WORKERS),--workers $(WORKERS)) $(LOAD)
+
+bench: .venv/load-installed $(BUILD)  ## Benchmark a local cluster (example: BENCH='--concurrency 256')
+	$(COMPILED) $(BIN)/python -m loadtests.bench --json load-reports/bench.json $(BENCH)
+
+clean:  ## Remove .venv, build output and caches
+	rm -rf .venv build dist *.egg-info clientsdk/*.egg-info .pytest_cache .mypy_cache .ruff_cache .hypothesis .import_linter_cache
+	find . -name __pycache__ -type d -prune -exec rm -rf {} +
+
+##@ More tests
+.PHONY: test-sdk slow optional holders stores monitoring api coverage
+
 test-sdk: .venv/installed  ## Run only the SDK's fast tests
 	$(PYTEST) -m 'not long' tests/sdk
 
-compatibility: .venv/installed  ## Run the unedited tests and doc examples of releases against this code (example: PYTEST_OPTIONS='tests/cli')
-	$(BIN)/python -m tests.compatibility -n 3 --dist worksteal $(PYTEST_OPTIONS)
-
-# The browser tests also need Debian's chromium and chromium-driver.
-browser: .venv/installed  ## Install axe-core and TypeScript, which optional tests use
-	npm install --silent --no-save --prefix .venv axe-core@4.14.1 typescript@7.1.2
+slow: .venv/installed  ## Run the remaining long tests, such as restarts, upgrades and older releases
+	$(PYTEST) -n 4 --dist worksteal -m 'long and not soak' $(addprefix --ignore=tests/,system/holders system/monitoring system/installation sdk/fencing sdk/kit)
 
 .venv/redlock/node_modules:
 	npm install --silent --no-save --prefix .venv/redlock ioredis@6.2.0 redlock@5.0.0-beta.2 redlock4@npm:redlock@4.2.0
@@ -97,17 +115,8 @@ optional: browser .venv/fuzz-installed .venv/redlock/node_modules  ## Run only t
 holders: .venv/installed  ## Run the contract suite: every fault scenario against every way to hold a lock
 	$(PYTEST) -n 3 --dist worksteal tests/system/holders
 
-.venv/redis-suites/installed: tests/redis_suites/requirements.txt | .venv/serves
-	$(BIN)/python -m venv .venv/redis-suites
-	.venv/redis-suites/bin/pip install --quiet --disable-pip-version-check -r $<
-	@touch $@
-
-redis-suites: .venv/installed .venv/redis-suites/installed  ## Run the lock tests of five Redis libraries against Redis and Holdfast (example: SUITES='--suites tooz')
-	$(BIN)/python -m tests.redis_suites .venv/redis-suites $(SUITES)
-
-# OTHER_PYTHON: the interpreter of another .venv, which writes the logs of the newest level for this one to replay.
-digests: .venv/installed  ## Check that recorded Raft logs produce the same state under this version of Python
-	HOLDFAST_TEST_OTHER_PYTHON='$(OTHER_PYTHON)' $(PYTEST) tests/system/released/test_logs.py tests/system/released/test_python_versions.py tests/protocol/test_characters.py
+stores: .venv/installed  ## Run the long tests of the fencing helpers and the test kit (needs minio on PATH)
+	$(PYTEST) -n 3 --dist loadfile -m 'long and not soak' tests/sdk/fencing tests/sdk/kit
 
 .venv/validators-installed: .venv/serves
 	$(BIN)/python -m venv .venv/validators
@@ -118,82 +127,6 @@ digests: .venv/installed  ## Check that recorded Raft logs produce the same stat
 monitoring: .venv/installed .venv/validators-installed  ## Test the alerts and dashboards with a real Prometheus, and validate the files in infra/
 	PATH="$$PATH:/usr/sbin:$(CURDIR)/.venv/validators/bin" $(PYTEST) -n 3 --dist loadfile -m long tests/system/monitoring
 
-stores: .venv/installed  ## Run the long tests of the fencing helpers and the test kit (needs minio on PATH)
-	$(PYTEST) -n 3 --dist loadfile -m 'long and not soak' tests/sdk/fencing tests/sdk/kit
-
-slow: .venv/installed  ## Run the remaining long tests, such as restarts, upgrades and older releases
-	$(PYTEST) -n 4 --dist worksteal -m 'long and not soak' $(addprefix --ignore=tests/,system/holders system/monitoring system/installation sdk/fencing sdk/kit)
-
-soak: .venv/installed  ## Run the randomized tests that take many minutes
-	$(PYTEST) -n 2 -m soak
-
-elsewhere: .venv/installed  ## Install the package in fresh environments, from a wheel and from git, and test it there
-	$(PYTEST) -n 2 --dist loadfile tests/system/installation
-
-check: .venv/installed  ## Check lint rules, formatting, types and import layers
-	$(BIN)/ruff check $(SOURCES)
-	$(BIN)/ruff format --check $(SOURCES)
-	$(BIN)/mypy $(PACKAGES)
-	$(BIN)/lint-imports
-
-# mypy discards a cache that was written for another platform.
-check-macos: .venv/installed  ## Check the types as on macOS, which lacks some functions of Linux
-	$(BIN)/mypy --platform darwin --cache-dir .mypy_cache/darwin $(PACKAGES)
-
-fmt: .venv/installed  ## Format the code and apply automatic lint fixes
-	$(BIN)/ruff format $(SOURCES)
-	$(BIN)/ruff check --fix $(SOURCES)
-
-docs: .venv/docs-installed  ## Build the manual and the API reference into build/docs; any warning is an error
-	$(BIN)/sphinx-build --quiet --fresh-env --fail-on-warning --conf-dir docs --doctree-dir build/doctrees . build/docs
-	@echo "Open build/docs/index.html"
-
-measure: .venv/load-installed .venv/compiled  ## Run the published benchmarks and update the tables in the docs (takes an hour; example: MEASURE='bench nodes')
-	$(COPY) $(BIN)/python -m loadtests.measure $(MEASURE)
-
-bench: .venv/load-installed $(BUILD)  ## Benchmark a local cluster (example: BENCH='--concurrency 256')
-	$(COMPILED) $(BIN)/python -m loadtests.bench --json load-reports/bench.json $(BENCH)
-
-load: .venv/locust-installed $(BUILD_IF_ASKED)  ## Run a Locust load test (loadtests/README.md explains the variables, such as SCENARIO, USERS and COMPILE)
-	$(COMPILED_IF_ASKED) $(BIN)/python -m loadtests.locust.run $(if $(SCENARIO),--scenario $(SCENARIO)) $(if $(THROUGH),--through $(THROUGH)) $(if $(SHAPE),--shape $(SHAPE)) $(if $(USERS),--users $(USERS)) $(if $(SECONDS),--seconds $(SECONDS)) $(if $(WORKERS),--workers $(WORKERS)) $(LOAD)
-
-load-soak: .venv/locust-installed $(BUILD)  ## Run 100 tenants for 30 minutes, replace a node, and check that no process keeps growing (example: SOAK='--rate 12')
-	$(COMPILED) $(BIN)/python -m loadtests.soak $(SOAK)
-
-compare: .venv/load-installed $(BUILD)  ## Benchmark Holdfast against Redis, Redlock, etcd, ZooKeeper and PostgreSQL (example: COMPARE='--peers holdfast redis')
-	$(COMPILED) $(BIN)/python -m loadtests.compare --json load-reports/compare.json --chart load-reports/compare.svg $(COMPARE)
-
-failover: .venv/installed $(BUILD)  ## Kill, pause and restart nodes under load, check the guarantees and measure the downtime
-	$(COMPILED) $(BIN)/python -m tests.chaos.failover --rounds 10 --fault kill
-	$(COMPILED) $(BIN)/python -m tests.chaos.failover --rounds 5 --fault stop
-	$(COMPILED) $(BIN)/python -m tests.chaos.failover --rounds 3 --fault all
-	if [ "$$(id -u)" = 0 ]; then for fault in both unheard deaf; do $(COMPILED) $(BIN)/python -m tests.chaos.failover --rounds 5 --fault $$fault || exit 1; done; fi
-
-MINUTES ?= 10
-chaos: .venv/installed $(BUILD)  ## Inject process, network, disk and clock faults under load and check the guarantees (default: MINUTES=10)
-	$(COMPILED) $(BIN)/python -m tests.chaos --minutes $(MINUTES) $(if $(SEED),--seed $(SEED)) $(CHAOS)
-
-zones: .venv/installed  ## Cut each link and zone, restart all servers, and check that no holder loses its lock (example: ZONES='--round-trip-ms 200')
-	$(BIN)/python -m tests.chaos.zones $(ZONES)
-
-mutants: .venv/installed  ## Inject each seeded bug and report which test catches it, resuming an interrupted run
-	$(BIN)/python -m tests.mutants
-
-extent: .venv/load-installed $(BUILD)  ## Measure how the cluster scales with the number of locks, waiters, sessions and groups
-	for what in names waiters sessions expiring agent reuse rows million locks growth sharding groups "groups --levels 16 --nodes 6" nodes; do $(COMPILED) $(BIN)/python -m loadtests.scale $$what || exit 1; done
-
-recipes: .venv/load-installed $(BUILD)  ## Check and benchmark the recipes on real clusters (takes 25 minutes; needs libfaketime and PostgreSQL)
-	for what in tree leader claims all once; do $(COMPILED) $(BIN)/python -m loadtests.recipes $$what || exit 1; done
-
-SEEDS ?= 10000
-# Lower seeds lack the newer kinds of client and fault.
-FIRST ?= 1000000
-sim: .venv/installed  ## Run the deterministic simulator, resuming after the last seed (default: SEEDS=10000 FIRST=1000000)
-	$(BIN)/python -m tests.simulation many --seeds $(SEEDS) --first $(FIRST)
-
-fuzz: .venv/fuzz-installed  ## Fuzz all decoders (default: SECONDS=60)
-	$(BIN)/python -m tests.fuzz -max_total_time=$(or $(SECONDS),60)
-
 api: .venv/installed  ## Test the HTTP API with requests generated from its OpenAPI document
 	$(PYTEST) -m long tests/system/contract
 
@@ -203,10 +136,94 @@ coverage: .venv/installed  ## Check that the tests cover 95 % of the branches of
 	$(BIN)/python -m coverage report
 	$(BIN)/python -m tests.support.branches
 
+##@ Compatibility
+.PHONY: compatibility digests elsewhere check-macos redis-suites
+
+compatibility: .venv/installed  ## Run the unedited tests and doc examples of releases against this code (example: PYTEST_OPTIONS='tests/cli')
+	$(BIN)/python -m tests.compatibility -n 3 --dist worksteal $(PYTEST_OPTIONS)
+
+# OTHER_PYTHON: the interpreter of another .venv, which writes the logs of the newest level for this one to replay.
+digests: .venv/installed  ## Check that recorded Raft logs produce the same state under this version of Python
+	HOLDFAST_TEST_OTHER_PYTHON='$(OTHER_PYTHON)' $(PYTEST) tests/system/released/test_logs.py tests/system/released/test_python_versions.py tests/protocol/test_characters.py
+
+elsewhere: .venv/installed  ## Install the package in fresh environments, from a wheel and from git, and test it there
+	$(PYTEST) -n 2 --dist loadfile tests/system/installation
+
+# mypy discards a cache that was written for another platform.
+check-macos: .venv/installed  ## Check the types as on macOS, which lacks some functions of Linux
+	$(BIN)/mypy --platform darwin --cache-dir .mypy_cache/darwin $(PACKAGES)
+
+.venv/redis-suites/installed: tests/redis_suites/requirements.txt | .venv/serves
+	$(BIN)/python -m venv .venv/redis-suites
+	.venv/redis-suites/bin/pip install --quiet --disable-pip-version-check -r $<
+	@touch $@
+
+redis-suites: .venv/installed .venv/redis-suites/installed  ## Run the lock tests of five Redis libraries against Redis and Holdfast (example: SUITES='--suites tooz')
+	$(BIN)/python -m tests.redis_suites .venv/redis-suites $(SUITES)
+
+##@ Faults and random inputs
+.PHONY: sim chaos failover zones soak mutants fuzz
+
+SEEDS ?= 10000
+# Lower seeds lack the newer kinds of client and fault.
+FIRST ?= 1000000
+sim: .venv/installed  ## Run the deterministic simulator, resuming after the last seed (default: SEEDS=10000 FIRST=1000000)
+	$(BIN)/python -m tests.simulation many --seeds $(SEEDS) --first $(FIRST)
+
+MINUTES ?= 10
+chaos: .venv/installed $(BUILD)  ## Inject process, network, disk and clock faults under load and check the guarantees (default: MINUTES=10)
+	$(COMPILED) $(BIN)/python -m tests.chaos --minutes $(MINUTES) $(if $(SEED),--seed $(SEED)) $(CHAOS)
+
+failover: .venv/installed $(BUILD)  ## Kill, pause and restart nodes under load, check the guarantees and measure the downtime
+	$(COMPILED) $(BIN)/python -m tests.chaos.failover --rounds 10 --fault kill
+	$(COMPILED) $(BIN)/python -m tests.chaos.failover --rounds 5 --fault stop
+	$(COMPILED) $(BIN)/python -m tests.chaos.failover --rounds 3 --fault all
+	if [ "$$(id -u)" = 0 ]; then for fault in both unheard deaf; do $(COMPILED) $(BIN)/python -m tests.chaos.failover --rounds 5 --fault $$fault || exit 1; done; fi
+
+zones: .venv/installed  ## Cut each link and zone, restart all servers, and check that no holder loses its lock (example: ZONES='--round-trip-ms 200')
+	$(BIN)/python -m tests.chaos.zones $(ZONES)
+
+soak: .venv/installed  ## Run the randomized tests that take many minutes
+	$(PYTEST) -n 2 -m soak
+
+mutants: .venv/installed  ## Inject each seeded bug and report which test catches it, resuming an interrupted run
+	$(BIN)/python -m tests.mutants
+
+fuzz: .venv/fuzz-installed  ## Fuzz all decoders (default: SECONDS=60)
+	$(BIN)/python -m tests.fuzz -max_total_time=$(or $(SECONDS),60)
+
+##@ More benchmarks
+.PHONY: compare extent recipes load-soak measure
+
+compare: .venv/load-installed $(BUILD)  ## Benchmark Holdfast against Redis, Redlock, etcd, ZooKeeper and PostgreSQL (example: COMPARE='--peers holdfast redis')
+	$(COMPILED) $(BIN)/python -m loadtests.compare --json load-reports/compare.json --chart load-reports/compare.svg $(COMPARE)
+
+extent: .venv/load-installed $(BUILD)  ## Measure how the cluster scales with the number of locks, waiters, sessions and groups
+	for what in names waiters sessions expiring agent reuse rows million locks growth sharding groups "groups --levels 16 --nodes 6" nodes; do $(COMPILED) $(BIN)/python -m loadtests.scale $$what || exit 1; done
+
+recipes: .venv/load-installed $(BUILD)  ## Check and benchmark the recipes on real clusters (takes 25 minutes; needs libfaketime and PostgreSQL)
+	for what in tree leader claims all once; do $(COMPILED) $(BIN)/python -m loadtests.recipes $$what || exit 1; done
+
+load-soak: .venv/locust-installed $(BUILD)  ## Run 100 tenants for 30 minutes, replace a node, and check that no process keeps growing (example: SOAK='--rate 12')
+	$(COMPILED) $(BIN)/python -m loadtests.soak $(SOAK)
+
+measure: .venv/load-installed .venv/compiled  ## Run the published benchmarks and update the tables in the docs (takes an hour; example: MEASURE='bench nodes')
+	$(COPY) $(BIN)/python -m loadtests.measure $(MEASURE)
+
+##@ Setup
+.PHONY: install compiled browser proto help
+
+install: .venv/installed  ## Create .venv with Holdfast and the development tools
+
+compiled: .venv/compiled  ## Build a compiled copy of the checkout in .venv/compiled-packages (needs a C compiler)
+
+# The browser tests also need Debian's chromium and chromium-driver.
+browser: .venv/installed  ## Install axe-core and TypeScript, which optional tests use
+	npm install --silent --no-save --prefix .venv axe-core@4.14.1 typescript@7.1.2
+
 proto: .venv/installed  ## Regenerate the gRPC stubs in clientsdk/holdfast/v1 from the .proto files
 	$(BIN)/python -m grpc_tools.protoc -Iclientsdk --python_out=clientsdk --pyi_out=clientsdk clientsdk/holdfast/v1/*.proto
 	$(BIN)/python -m grpc_tools.protoc -Iclientsdk --grpc_python_out=clientsdk $$(grep -l '^service' clientsdk/holdfast/v1/*.proto)
 
-clean:  ## Remove .venv, build output and caches
-	rm -rf .venv build dist *.egg-info clientsdk/*.egg-info .pytest_cache .mypy_cache .ruff_cache .hypothesis .import_linter_cache
-	find . -name __pycache__ -type d -prune -exec rm -rf {} +
+help:  ## List the targets
+	@awk -F ':.*## ' '/^##@ / { printf "%s%s\n", gap, substr($$0, 5); gap = "\n" } /^[a-z-]+:.*## / { printf "  %-14s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
