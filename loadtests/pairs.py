@@ -6,7 +6,7 @@ equally. The servers of the waiting build are stopped with SIGSTOP. No two proce
 restarts all of them and counts as one sample.
 
 ``python -m loadtests.pairs BUILD BUILD --telemetry 0.01`` measures the cost of telemetry by enabling it on the second
-side only. loadtests/README.md describes the method.
+side only. docs/reference/benchmark-methods.md describes the method.
 """
 
 from __future__ import annotations

@@ -206,3 +206,10 @@ def fleet_table(points: Sequence[Point], plan: Plan = USUAL_PLAN, rates: Sequenc
             f"{of.network_gbit_per_machine_s:g} | {of.client_cores:,.0f} |"
         )
     return "\n".join(lines)
+
+
+def planning_table(points: Sequence[Point]) -> str:
+    """Return the machines for one full cluster, with its rate cut to two digits, and for a million operations/s."""
+    rate = largest_cluster(costs_of(points), USUAL_PLAN)
+    step = 10 ** (math.floor(math.log10(rate)) - 1)
+    return fleet_table(points, rates=(rate // step * step, 1e6))

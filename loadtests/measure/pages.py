@@ -10,6 +10,7 @@ from __future__ import annotations
 import hashlib
 import re
 from collections.abc import Callable, Collection
+from itertools import compress
 from pathlib import Path
 
 import msgspec
@@ -27,6 +28,7 @@ PAGES = [
     for page in (
         "README.md",
         "docs/reference/benchmarks.md",
+        "docs/reference/benchmark-methods.md",
         "docs/operations/capacity.md",
         "docs/internals/testing.md",
     )
@@ -36,6 +38,15 @@ CHARTED = "compare"
 BLOCK = re.compile(
     r"(?P<marker><!-- results: (?P<name>[\w-]+)(?:: (?P<titles>.+?))? -->\n)(?s:.*?)(?=<!-- end -->)",
 )
+OMITTED_COLUMNS = {
+    "nodes": {"nodes for a million operations/s"},  # The capacity model gives the figure to plan with.
+    "restore": {"the last old holder has stopped"},  # This is the input of a check, not a cost.
+    "telemetry": {"old", "new"},  # The two sides take short turns, so only their ratio is meaningful.
+    "tenants": {"ratio of p99"},  # The baseline varies too much on a shared machine.
+}
+"""The columns that only the result file has, by benchmark."""
+SELECTED_ROWS = {"telemetry": {"cycles/s", "CPU µs per cycle", "acquire p99 µs"}}
+"""The first cells of the rows that the manual shows, by benchmark. Other benchmarks show all their rows."""
 
 
 def setup_text(results: Results) -> str:
@@ -50,8 +61,9 @@ def setup_text(results: Results) -> str:
     if results.benchmarks.keys() >= BENCHMARKS.keys():
         return f"{table}\n\nAll benchmarks ran with this source on this machine."
     return (
-        f"{table}\n\nOnly the benchmarks under [Commands](#commands) ran with this source on this machine. The other "
-        "results name their own\nrelease and machine. Do not compare results of different releases or machines."
+        f"{table}\n\nOnly the benchmarks under [Commands](benchmark-methods.md#commands) ran with this source on this "
+        "machine.\nThe others name their own release and machine. Do not compare results of different releases or "
+        "machines."
     )
 
 
@@ -67,17 +79,26 @@ def commands_text(results: Results) -> str:
 DERIVED: dict[str, tuple[Collection[str], Callable[[Results], str]]] = {
     "setup": ((), setup_text),
     "commands": ((), commands_text),
-    "fleet": ([capacity.BENCHMARK], capacity_text(capacity.fleet_table)),
+    "fleet": ([capacity.BENCHMARK], capacity_text(capacity.planning_table)),
     "costs": ([capacity.BENCHMARK], capacity_text(capacity.cost_table)),
     "cores": ([capacity.BENCHMARK], capacity_text(capacity.core_table)),
 }
 """The blocks that are not a benchmark's own tables. Each has the benchmarks that it needs, and a function."""
 
 
+def excerpt(name: str, table: Recorded) -> Recorded:
+    """Return the rows and columns that the manual shows of a table of the benchmark ``name``."""
+    shown = [column not in OMITTED_COLUMNS.get(name, ()) for column in table.columns]
+    rows = [row for row in table.rows if name not in SELECTED_ROWS or row[0] in SELECTED_ROWS[name]]
+    return msgspec.structs.replace(
+        table, columns=list(compress(table.columns, shown)), rows=[list(compress(row, shown)) for row in rows]
+    )
+
+
 def tables_text(results: Results, name: str, titles: str | None) -> str:
     result = results.benchmarks[name]
     tables = [result.table(title) for title in titles.split("; ")] if titles else result.tables
-    parts = [f"**{table.title}**\n\n{table.markdown()}" for table in tables]
+    parts = [f"**{table.title}**\n\n{excerpt(name, table).markdown()}" for table in tables]
     failed = " **This run failed one of the benchmark's checks.**" if result.exit_code else ""
     return "\n\n".join([*parts, f"*Benchmark `{name}`. {results.setup.label}*{failed}"])
 

@@ -125,4 +125,4 @@ def test_first_command_on_the_capacity_page_runs() -> None:
     words = [sys.executable, *shlex.split(line)[1:]]
     done = subprocess.run(words, cwd=ROOT, capture_output=True, text=True, timeout=50, check=False)
     assert done.returncode == 0, done.stderr
-    assert "| 100,000,000 |" in done.stdout
+    assert "| 1,000,000 |" in done.stdout

@@ -43,6 +43,13 @@ def test_block_is_generated_only_if_its_benchmark_has_a_result() -> None:
     )
 
 
+def test_block_shows_only_the_selected_rows_and_columns() -> None:
+    table = Recorded("Cost", 1, ["figure", "old", "new / old"], [["cycles/s", "300", "0.98"], ["other", "1", "2"]])
+    results = Results(SETUP, {"telemetry": Result("", 0, [table])})
+    page = pages.page_with("<!-- results: telemetry -->\n<!-- end -->", results)
+    assert "\n\n| figure | new / old |\n|---|---:|\n| cycles/s | 0.98 |\n\n" in page
+
+
 def test_page_says_whether_all_benchmarks_have_one_setup() -> None:
     results, page = (
         Results(SETUP, dict.fromkeys(BENCHMARKS, Result("", 0, []))),
