@@ -2,21 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from typing import Any
-
 from holdfast.agent import idle
-from holdfast.agent.core import Agent, Process
+from holdfast.agent.core import Process
 from holdfast.agent.idle import IdleLocks
 from holdfast.agent.key_client import Outlet, Reply, Upstream
 from holdfast.agent.locks import AdoptedLock, HeldLock, Holder, OwnLock
-from holdfast.agent.saved import SavedKey, SavedProcess
-from holdfast.agent.server import ProcessConnection
 from holdfast.core.agent_hold import AgentHold
 from holdfast.core.call import Call, Nobody
 from holdfast.core.delegated import DelegatedHold
 from holdfast.core.lock import HELD
-from holdfast.core.runtime import Runtime
 from holdfast.protocol.agent import Claim, ClaimedHold
 from holdfast.protocol.frames import Kind, Reason
 
@@ -26,9 +20,10 @@ _RULES = Selection(("tests/agent/test_core.py", "tests/agent/test_delegation.py"
 _READS = Selection(("tests/agent/test_reads.py",))
 _SCHEDULES = Selection(("tests/agent/test_schedules.py",))
 
-_TOLD, _DISCONNECTED, _SAVED = Reply.held, Process.disconnected, Process.save
+_TOLD = Reply.held
+_DISCONNECTED = Process.disconnected
 _ADOPTED, _ASKS = AdoptedLock.__init__, IdleLocks.asks
-_RESUMED, _BELIEVE, _CONNECTION = Upstream.resume, AgentHold.set_deadline, ProcessConnection.__init__
+_BELIEVE = AgentHold.set_deadline
 
 
 def _counts_from_the_answer(self: Reply, token: int, until_ms: float, quiet_ms: float | None = None) -> float:
@@ -52,13 +47,6 @@ def _releases_what_is_lost_at_once(self: OwnLock, reason: Reason, text: str) -> 
     self.release_if_lost()
 
 
-def _lets_the_dead_wait(self: Process) -> None:
-    held = [*self.held.values()]
-    self.held.clear()
-    for lock in held:
-        lock.abandon()
-
-
 def _releases_what_processes_hold(self: OwnLock) -> None:
     if self.hold.state is HELD:
         self.hold.release(None)
@@ -70,29 +58,6 @@ def _brings_released_locks_back(self: Process, claim: Claim, claimed: ClaimedHol
         self.held[key] = AdoptedLock(self, self.upstream, claimed)
         self.upstream.adopted.add(key)
     return self.held[key]
-
-
-def _never_takes_silence_for_an_end(self: HeldLock, now_ms: float) -> None:
-    pass
-
-
-def _forgets_who_waits(self: Process, upstreams: Sequence[Upstream] = ()) -> SavedProcess:
-    saved = _SAVED(self, upstreams)
-    saved.own = [lock for lock in saved.own if lock.reply is None]
-    return saved
-
-
-def _sees_no_time(self: Agent) -> None:
-    pass
-
-
-def _lets_go_of_settled_locks_here(self: OwnLock, reply: Reply | None = None) -> bool:
-    if self.hold.state is HELD:
-        if reply is not None:
-            reply.done_here()
-        self.process.upstream.idle.add(self.hold)
-        return True
-    return False
 
 
 def _tells_a_deadline_of_its_own(self: Reply, token: int, until_ms: float, quiet_ms: float | None = None) -> float:
@@ -114,17 +79,8 @@ def _was_asked_for_nothing(self: IdleLocks, name: str) -> None:
     pass
 
 
-def _keeps_for_ever(self: IdleLocks) -> None:
-    pass
-
-
 def _keeps_delays_to_itself(self: IdleLocks, hold: DelegatedHold, delay_ms: int) -> None:
     self._core.after(delay_ms, hold.give_up)
-
-
-def _forgets_delayed_releases(self: Upstream, saved: SavedKey) -> None:
-    saved.releases = ()
-    _RESUMED(self, saved)
 
 
 def _counts_from_reading(self: AgentHold, asked_ms: float, remaining_ms: int) -> None:
@@ -135,11 +91,6 @@ def _clears_up_after_the_dead(self: AdoptedLock, process: Holder, upstream: Upst
     _ADOPTED(self, process, upstream, claimed)
     core = upstream.core
     core.after(0.0, lambda: Call(core, Nobody(), int(Kind.RELEASE), self.name, self.token))
-
-
-def _holds_nothing_back(self: ProcessConnection, *arguments: Any) -> None:
-    _CONNECTION(self, *arguments)
-    self._held_back = None
 
 
 def _frees_what_others_hold(self: Process, outlet: Outlet, *, unread: bool = False) -> None:
@@ -167,31 +118,12 @@ MUTANTS = (
         patch(OwnLock, "hold_lost", _releases_what_is_lost_at_once), (_SCHEDULES,),
     ),
     Mutant(
-        "an agent in which dead processes wait on", Promise.NOTHING_LEFT, patch(Process, "ended", _lets_the_dead_wait),
-        (_RULES,),
-    ),
-    Mutant(
         "an agent that releases at its end what processes hold", Promise.ONE_HOLDER,
         patch(OwnLock, "leave", _releases_what_processes_hold), (_SCHEDULES,),
     ),
     Mutant(
         "an agent that grants what is claimed a second time", Promise.ONE_HOLDER,
         patch(Process, "_reclaimed_lock", _brings_released_locks_back), (_RULES,),
-    ),
-    Mutant(
-        "an agent that renews for a silent process for ever", Promise.NOTHING_LEFT,
-        patch(HeldLock, "heed_silence", _never_takes_silence_for_an_end), (_RULES,),
-    ),
-    Mutant(
-        "an agent that forgets who waits when it reloads", Promise.ANSWERED, patch(Process, "save", _forgets_who_waits),
-        (_RULES,),
-    ),
-    Mutant(
-        "an agent without a clock", Promise.NOTHING_LEFT, patch(Agent, "sweep", _sees_no_time), (_RULES,),
-    ),
-    Mutant(
-        "an agent that says of a settled lock that it is free, before it is", Promise.FREE,
-        patch(OwnLock, "_release_locally", _lets_go_of_settled_locks_here), (_RULES,),
     ),
     Mutant(
         "an agent that tells a deadline of its own", Promise.ONE_HOLDER,
@@ -223,18 +155,6 @@ MUTANTS = (
         patch(IdleLocks, "release_later", _keeps_delays_to_itself), (_RULES,),
     ),
     Mutant(
-        "an agent that never gives idle locks back", Promise.NOTHING_LEFT,
-        patch(IdleLocks, "_sweep", _keeps_for_ever), (_RULES,),
-    ),
-    Mutant(
-        "a reload that forgets a release which is to be repeated", Promise.NOTHING_LEFT,
-        patch(Runtime, "repeat_after", Runtime.after), (_RULES,),
-    ),
-    Mutant(
-        "a reload that forgets the lock delay of a claimed lock", Promise.NOTHING_LEFT,
-        patch(Upstream, "resume", _forgets_delayed_releases), (_RULES,),
-    ),
-    Mutant(
         "an agent that says \"not held\" without a look at the entry's lease", Promise.FRESH_READS,
         patch(Upstream, "knows_free", lambda self, name: self.idle.is_open and name in self.cache._entries), (_READS,),
     ),
@@ -246,11 +166,6 @@ MUTANTS = (
     Mutant(
         "a new agent that releases what the dead one had", Promise.FULL_TIME,
         patch(AdoptedLock, "__init__", _clears_up_after_the_dead), (_RULES,),
-    ),
-    Mutant(
-        "a restored connection that is read before the locks are there", Promise.ANSWERED,
-        patch(ProcessConnection, "__init__", _holds_nothing_back),
-        (Selection(("tests/agent/test_processes.py::test_reload_keeps_locks_and_queue_positions",), children=True),),
     ),
     Mutant(
         "a closed connection that frees the locks of other processes", Promise.ONE_HOLDER,

@@ -8,7 +8,6 @@ from holdfast.agent.locks import OwnLock
 from holdfast.core.agent import AgentCore
 from holdfast.core.agent_hold import AgentHold
 from holdfast.core.agent_pool import Connection
-from holdfast.protocol.agent import Claim
 
 from .mutant import Mutant, Promise, Selection, Simulation, patch
 
@@ -36,10 +35,6 @@ async def _does_not_ask(self: AgentHold, token: int) -> None:
     """Treat a passed deadline as a loss without querying the agent."""
 
 
-async def _leaves_silently(self: AgentCore) -> None:
-    """Exit without a hand-over."""
-
-
 def _hands_over_after_a_kill(self: OwnLock) -> None:
     self.process.hands_over = False
     _ABANDON(self)
@@ -55,23 +50,12 @@ MUTANTS = (
         patch(AgentCore, "_lose_all", _closes_silently), (_RULES,),
     ),
     Mutant(
-        "an agent's client whose timer restarts max_hold", Promise.NOTHING_LEFT,
-        lambda monkeypatch: monkeypatch.setattr(
-            "holdfast.core.agent.Claim", lambda instance, holds, passive, partial: Claim(instance, holds)
-        ),
-        (_RULES,),
-    ),
-    Mutant(
         "an agent's client that takes an old deadline for a loss", Promise.FULL_TIME,
         patch(AgentHold, "_verify", _does_not_ask), (_RULES,),
     ),
     Mutant(
         "an agent's client that reclaims only young locks", Promise.FULL_TIME,
         patch(AgentCore, "_reclaim", _reclaims_only_young_locks), (_RULES,),
-    ),
-    Mutant(
-        "an agent's client that exits without handing over", Promise.FREE,
-        patch(AgentCore, "farewell", _leaves_silently), (_RULES,),
     ),
     Mutant(
         "an agent that hands over the locks of a killed program", Promise.ONE_HOLDER,

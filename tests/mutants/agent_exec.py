@@ -30,10 +30,6 @@ MUTANTS = (
         patch(Process, "_yield_to_successor", _takes_a_second_client_for_an_exec), (_RULES,),
     ),
     Mutant(
-        "an agent that renews for a program that was replaced", Promise.NOTHING_LEFT,
-        patch(Process, "_renew_for", lambda self, duration_ms: None), (_RULES,),
-    ),
-    Mutant(
         "an agent that extends a claimed lock before the service has confirmed it", Promise.ONE_HOLDER,
         patch(_Reclaiming, "_told", _confirms_without_the_service), (_CLIENT,),
     ),

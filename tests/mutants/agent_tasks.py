@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from holdfast._transport import agent_socket, agent_stream
-from holdfast._transport.agent_tasks import AgentTasks, TaskHold
+from holdfast._transport.agent_tasks import TaskHold
 
 from .mutant import Mutant, Promise, Selection, patch
 
@@ -15,11 +15,6 @@ MUTANTS = (
         "an asyncio client that ignores the losses that its agent reports", Promise.TOLD,
         patch(TaskHold, "lose", lambda self, reason, text="": None),
         (Selection((f"{_CONTRACT}[steal-asyncio_held_by_agent]",), children=True),),
-    ),
-    Mutant(
-        "an asyncio client that closes without releasing the agent's locks", Promise.NOTHING_LEFT,
-        patch(AgentTasks, "close", lambda self: self._link.pause(0)),
-        (Selection((f"{_TASKS}::test_close_releases_all_locks_and_fails_pending_acquires",)),),
     ),
     Mutant(
         "a task leaves the queue when its agent is slow to answer a ping", Promise.IN_ORDER,

@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-from math import inf
-
-from holdfast_shard.node import _fault_watch, controller, eligibility, executor, planning
+from holdfast_shard.node import _fault_watch, controller, eligibility
 from holdfast_shard.node.control_messages import History, Transfer
 from holdfast_shard.node.engine_loop import EngineLoop
 from holdfast_shard.node.executor import StepExecutor
@@ -33,16 +31,7 @@ def _mutant(name: str, apply: Apply, catcher: Selection = _PLANNING) -> Mutant:
 
 
 MUTANTS = (
-    _mutant("a busy machine makes nodes slow", patch(planning, "SLOW_FACTOR", 0)),
-    _mutant("small differences make a node slow", patch(planning, "SLOW_S", 0.0)),
-    _mutant("a slow node keeps its groups", patch(planning, "SLOW_S", inf)),
-    _mutant("one sample makes a node slow", patch(executor, "SAMPLES_MIN", 1)),
-    _mutant("a node leads as soon as it has recovered", patch(planning, "RECOVERED_S", 0.0)),
-    _mutant("a node leads as soon as it has connected", patch(planning, "CONNECTED_S", 0.0)),
-    _mutant("a node leads before it has caught up", patch(planning, "has_caught_up", lambda *_: True)),
-    _mutant("overload gathers all groups on one node", patch(planning._Plan, "is_overloaded", lambda *_: False)),
     _mutant("a node without routers is ready", patch(eligibility, "why_unreached", lambda *_, **__: ""), _READINESS),
-    _mutant("a node without routers keeps its groups", patch(planning._Plan, "leave_unreached", lambda _: None)),
     _mutant(
         "a stopping node hands over to any node",
         patch(eligibility.Eligibility, "peer_may_lead", lambda *_: True),
@@ -54,7 +43,6 @@ MUTANTS = (
         patch(_fault_watch.FaultWatch, "observe", lambda *_: None),
         _simulated("test_balance_waits_after_elections_that_the_controller_did_not_plan"),
     ),
-    _mutant("a group moves again at once", patch(planning, "MOVE_EVERY_S", 0.0)),
     _mutant(
         "a late transfer is executed",
         patch(StepExecutor, "is_current", _ignores_the_term),

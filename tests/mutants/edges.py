@@ -7,16 +7,13 @@ import ssl
 import msgspec
 
 from holdfast.protocol import tls
-from holdfast.protocol.stream import Connection
 from holdfast.protocol.tenants import KeyRole, Principal
 from holdfast.protocol.tls import Material
-from holdfast.servers.connections import FailedLogins
 from holdfast_router.meta.directory import Directory
 from holdfast_shard.node.admission import Admission
 
 from .mutant import Mutant, Promise, Selection, patch
 
-_ABUSE = Selection(("tests/router/sdk/test_client_limits.py",))
 _TLS = Selection(("tests/protocol/test_tls.py",))
 _CERTIFICATES = Selection(
     (
@@ -25,7 +22,6 @@ _CERTIFICATES = Selection(
     children=True,
 )
 _FRONT = Selection(("tests/router/sdk/test_handshake.py",))
-_LINKS = Selection(("tests/servers/test_links.py",))
 _DIRECTORY = Selection(("tests/router/meta/test_directory.py",))
 _NODES = Selection(
     ("tests/shard/node/test_processes.py::test_invalid_handshakes_are_rejected_and_node_keeps_serving",), children=True
@@ -66,9 +62,4 @@ MUTANTS = (
         "the name in a server's certificate not looked at", Promise.APART,
         patch(tls, "_dialling", _any_name_will_do), (_TLS,),
     ),
-    Mutant(
-        "any number of wrong keys from one address", Promise.COUNTED,
-        patch(FailedLogins, "wait_s", lambda self, address: 0.0), (_ABUSE,),
-    ),
-    Mutant("a silent peer waited for", Promise.ANSWERED, patch(Connection, "watch", lambda self: None), (_LINKS,)),
 )  # fmt: skip

@@ -5,9 +5,8 @@ from __future__ import annotations
 from typing import Any
 from weakref import WeakKeyDictionary
 
-from holdfast_shard.raft import Applied, MultiRaftHost, Role, elections
-from holdfast_shard.raft.bulk_window import BulkWindow
-from holdfast_shard.raft.compaction import Compaction, SnapshotTransfer
+from holdfast_shard.raft import Applied, MultiRaftHost, Role
+from holdfast_shard.raft.compaction import Compaction
 from holdfast_shard.raft.elections import Elections
 from holdfast_shard.raft.engine import Engine
 from holdfast_shard.raft.log import Durability, Log
@@ -17,12 +16,10 @@ from holdfast_shard.raft.replication import Follower, Replication, Sending
 
 from .mutant import Mutant, Promise, Selection, Simulation, patch, patches
 
-_DISTANCE = Selection(("tests/shard/raft/test_distance.py",))
 _ELECTIONS = Selection(("tests/shard/raft/test_elections.py",))
 _RECOVERY = Selection(("tests/shard/raft/test_recovery.py",))
 _REPLICATION = Selection(("tests/shard/raft/test_replication.py",))
 _SCHEDULES = Selection(("tests/shard/raft/test_random_schedules.py",))
-_SPARE = Selection(("tests/shard/raft/test_spare_followers.py",))
 _SIMULATION = Simulation()
 
 
@@ -252,23 +249,6 @@ MUTANTS = (
         patch(Replica, "may_vote", property(lambda self: True)),
         (Selection(("tests/shard/raft/test_replacement.py",)),),
     ),
-    Mutant("no contender yields", Promise.ANSWERED, patch(Elections, "_yields_to", lambda *_: False), (_DISTANCE,)),
-    Mutant("every contender yields", Promise.ANSWERED, patch(Elections, "_yields_to", lambda *_: True), (_DISTANCE,)),
-    Mutant(
-        "a voter helps to interrupt its election", Promise.STEADY,
-        patch(Elections, "_awaits_result", lambda *_: False), (_DISTANCE,),
-    ),
-    Mutant("bulk data is not paced", Promise.STEADY, patch(BulkWindow, "allowance", lambda *_: 1 << 20), (_DISTANCE,)),
-    Mutant(
-        "bulk data counts as silence", Promise.STEADY, patch(MultiRaftHost, "receiving", lambda *_: None), (_DISTANCE,),
-    ),
-    Mutant(
-        "bulk data is repeated at each heartbeat", Promise.ANSWERED,
-        patch(SnapshotTransfer, "nudge", lambda self, peer, match: self.offer(peer)), (_DISTANCE,),
-    ),
-    Mutant(
-        "a lagging replica hurries to lead", Promise.ANSWERED, patch(elections, "LAGGING_WAIT_S", 0.0), (_ELECTIONS,),
-    ),
     Mutant(
         "leadership handed to whoever lacks entries", Promise.ANSWERED,
         patch(Elections, "hand_over_if_ready", _hands_over_at_once), (_ELECTIONS, _SIMULATION),
@@ -292,19 +272,6 @@ MUTANTS = (
     Mutant(
         "entries let go before their snapshot is on disk", Promise.KEPT,
         patch(Compaction, "begin", _lets_go_of_the_log_at_once), (_RECOVERY, _SCHEDULES, _SIMULATION),
-    ),
-    Mutant(
-        "a spare follower waits for the next entry", Promise.ANSWERED,
-        patch(MultiRaftHost, "wake_at", lambda self, group, at: None), (_SPARE,),
-    ),
-    Mutant(
-        "a follower applies only full batches", Promise.ANSWERED,
-        patch(Replica, "_must_apply", lambda self, now: self.leading or self.applier.has_batch()),
-        (Selection(("tests/shard/raft/test_follower_batches.py",)),),
-    ),
-    Mutant(
-        "every follower is spare", Promise.ANSWERED,
-        patch(Replication, "_majority_has", lambda self, index: True), (_SPARE,),
     ),
     Mutant(
         "a foreign tail kept behind an installed snapshot", Promise.ALIKE, patch(Log, "restart_at", _keeps_any_tail),

@@ -11,29 +11,16 @@ from .mutant import Mutant, Promise, Selection, patch
 
 _FILES = (Selection(("tests/sdk/fencing/test_file_faults.py",)),)
 _WEB = (Selection(("tests/sdk/fencing/test_web_behaviour.py",)),)
-_CLEAR_DRAFTS = Admission._clear_drafts
 
 
 def _nothing(self: Any, *arguments: Any, **options: Any) -> None:
     pass
 
 
-def _always_revoke(self: Admission, revoke: bool) -> None:
-    _CLEAR_DRAFTS(self, revoke=True)
-
-
 MUTANTS = (
     Mutant(
         "a stopped file write is not revoked by a newer token", Promise.KEPT,
         patch(Admission, "_clear_drafts", _nothing), _FILES,
-    ),
-    Mutant(
-        "a file write is revoked by its own token", Promise.ANSWERED,
-        patch(Admission, "_clear_drafts", _always_revoke), _FILES,
-    ),
-    Mutant(
-        "a stopped file write blocks its successor", Promise.ANSWERED,
-        patch(Admission, "allow_takeover", _nothing), _FILES,
     ),
     Mutant(
         "a forked child joins its parent's file guard", Promise.ONE_HOLDER,

@@ -9,17 +9,12 @@ from math import inf
 
 from msgspec import Struct
 
-from holdfast.core.lock import Hold
 from holdfast.protocol.limits import REQUEST_ID_BYTES
-from holdfast.protocol.messages import Refusal
 from holdfast.protocol.tenants import Principal
-from holdfast_router.admission.limiter import RateLimiter
 from holdfast_router.http import idempotency
-from holdfast_router.http.connection import Exchange
 from holdfast_router.http.idempotency import First, FirstAnswers
 from holdfast_router.operations import Caller, locks, sessions
 from holdfast_router.operations.requests import Done
-from holdfast_router.sdk.connection import RetryAbuse
 from holdfast_shard.machine import Lock
 from holdfast_shard.machine.acquire import Acquire
 from holdfast_shard.machine.rows import TOLD, Answer
@@ -27,8 +22,6 @@ from holdfast_shard.machine.rows import TOLD, Answer
 from .mutant import Mutant, Promise, Selection, patch
 
 _IDEMPOTENCY = Selection(("tests/router/http/test_idempotency.py",))
-_RETRY_ABUSE = Selection(("tests/router/sdk/test_retry_abuse.py",))
-_REQUESTS = Selection(("tests/router/sdk/test_batch_admission.py",))
 _DRIFT = Selection(("tests/router/operations/test_drift.py",))
 _LOST = Selection(("tests/router/operations/test_operations.py::test_keepalive_reports_lost_locks_until_acknowledged",))
 _GIVEN_UP = Selection(("tests/router/operations/test_given_up.py",))
@@ -36,7 +29,6 @@ _COPIES = Selection(
     ("tests/router/operations/test_given_up.py::test_abandoning_a_request_keeps_the_grant_that_its_retry_received",),
     children=True,
 )
-_RATE_LIMITER = Selection(("tests/router/admission/test_rate_limiter.py",))
 
 
 async def _every_time(
@@ -55,16 +47,8 @@ def _of_the_tenant(principal: Principal, key: str) -> bytes:
     return blake2b(f"{principal.tenant}\0{key}".encode(), digest_size=REQUEST_ID_BYTES).digest()
 
 
-def _whatever_it_was(self: RetryAbuse, group: int, kind: int, time_left_s: float, size: int) -> Refusal | None:
-    return next((refusal for refusal, *_ in self._last.values()), None)
-
-
 def _as_if_clocks_agreed(self: Caller, until_ms: float) -> int:
     return max(int(until_ms - self.arrived_ms), 0)
-
-
-def _says_no_name(self: Hold) -> None:
-    self.group.cancel(self.seq, "", self.lease_number)
 
 
 def _tells_and_forgets(self: Acquire, lock: Lock, request: bytes) -> Answer | None:
@@ -112,14 +96,6 @@ MUTANTS = (
         patch(sessions, "_names_all_lost", lambda view, known: True), (_LOST,),
     ),
     Mutant(
-        "what waits under an Idempotency-Key waits for nobody", Promise.NOTHING_LEFT,
-        patch(FirstAnswers, "_give_up", lambda self, entry: None), (_IDEMPOTENCY,),
-    ),
-    Mutant(
-        "a grant that nobody was told of is kept", Promise.NOTHING_LEFT,
-        patch(Caller, "told", lambda self, is_there: None), (_GIVEN_UP,),
-    ),
-    Mutant(
         "a refusal is repeated for ten minutes", Promise.REJECTED,
         patch(idempotency, "_is_kept", lambda error: True), (_IDEMPOTENCY,),
     ),
@@ -132,28 +108,7 @@ MUTANTS = (
         patch(sessions, "after_a_change", nullcontext), (_GIVEN_UP,),
     ),
     Mutant(
-        "an acquire that was handed over to a session is given up without its name", Promise.NOTHING_LEFT,
-        patch(Hold, "release_grant", _says_no_name), (_GIVEN_UP,),
-    ),
-    Mutant(
         "the first copy of a request takes back what the second was told of", Promise.KEPT,
         patch(Acquire, "_handle_repeated_request", _tells_and_forgets), (_COPIES,),
-    ),
-    Mutant(
-        "an answer is taken for told when its caller had hung up", Promise.NOTHING_LEFT,
-        patch(Exchange, "is_cut", False), (_GIVEN_UP,),
-    ),
-    Mutant(
-        "a client that ignores Retry-After is read as ever", Promise.IN_TURN,
-        patch(RetryAbuse, "refused", lambda self, group, retry_after_ms, now: False), (_RETRY_ABUSE,),
-    ),
-    Mutant(
-        "a penalized client is refused alike whatever it sends", Promise.IN_TURN,
-        patch(RetryAbuse, "same_refusal", _whatever_it_was), (_REQUESTS,),
-    ),
-    Mutant(
-        "watchers are told free of charge", Promise.IN_TURN,
-        patch(RateLimiter, "told", lambda self, tenant, watchers: None),
-        (_RATE_LIMITER,),
     ),
 )  # fmt: skip

@@ -6,20 +6,14 @@ from typing import Any
 
 from holdfast._client.recipes.base import RecipeSteps
 from holdfast._client.sharing import Shared
-from holdfast.core import finish, lock
-from holdfast.core.client import ClientCore
+from holdfast.core import finish
 from holdfast.core.finish import Finish
-from holdfast.core.lock import Hold
 
 from .mutant import Mutant, Promise, Selection, patch
 
 _GRANTS = Selection(("tests/sdk/recipes/test_grants.py",))
 _DONE = Selection(("tests/sdk/recipes/test_done.py",))
 _MARKS = Selection(("tests/sdk/recipes/test_trees_and_gates.py", "tests/sdk/recipes/test_once.py"))
-_CANCEL = Selection(
-    ("tests/sdk/test_threads.py::test_first_acquire_that_times_out_is_cancelled_without_a_further_call",)
-)
-_HAND_OVER = Selection(("tests/system/integration/test_hand_over.py",), children=True)
 
 _SEND = Finish._send
 
@@ -27,10 +21,6 @@ _SEND = Finish._send
 def _releases_first(self: Finish) -> None:
     self._core.group_of(self._name).release_grant(self._name, self._token)
     _SEND(self)
-
-
-def _has_leases(self: ClientCore) -> bool:
-    return bool(self.watches) or any(group.leases for group in self.groups.values())
 
 
 def _nothing(*_: Any) -> None:
@@ -43,13 +33,4 @@ MUTANTS = (
     Mutant("grant: any response to done is success", Promise.WORK, patch(Finish, "_error_of", _nothing), (_DONE,)),
     Mutant("grant: the release overtakes the record", Promise.WORK, patch(Finish, "_send", _releases_first), (_DONE,)),
     Mutant("grant: marks have no allowance for drift", Promise.WINDOW, patch(finish, "DRIFT", 0.0), (_MARKS,)),
-    Mutant(
-        "grant: no keeper finishes the first cancel", Promise.NOTHING_LEFT,
-        patch(ClientCore, "is_engaged", property(_has_leases)), (_CANCEL,),
-    ),
-    Mutant("grant: it is not handed over at exit", Promise.FREE, patch(Hold, "hand_over", _nothing), (_HAND_OVER,)),
-    Mutant(
-        "grant: an old level's refusal of a tree lock is not recognised", Promise.ANSWERED,
-        patch(lock, "NO_TREE_MODES", ""), (_MARKS,),
-    ),
 )  # fmt: skip

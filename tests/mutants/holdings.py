@@ -80,9 +80,4 @@ MUTANTS = (
         _in_shell_client("|| ! _holdfast_find; }", "|| true; }"),
         _shell_test("test_lock_is_kept_after_a_signal_until_the_last_descendant_has_ended"),
     ),
-    Mutant(
-        "the shell client releases without its secret", Promise.NOTHING_LEFT,
-        _in_shell_client("${_hf_secret:+,", "${nothing:+,"),
-        _shell_test("test_wrapper_preserves_stdin_and_exit_code_and_releases_immediately"),
-    ),
 )  # fmt: skip

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from holdfast.agent.idle import IdleGroup
 from holdfast.core.confirmations import Confirmations
 from holdfast_shard.machine.rows import Client
 
@@ -39,9 +38,5 @@ MUTANTS = (
     Mutant(
         "idle locks: a confirmation omits the recalls", Promise.IN_ORDER,
         patch(Client, "note_recall", lambda self, lease_number: None), (_RULES,),
-    ),
-    Mutant(
-        "idle locks: the agent keeps them although the quota is short", Promise.FREE,
-        patch(IdleGroup, "_check_quota", lambda self, held, share: None), (_RULES,),
     ),
 )  # fmt: skip

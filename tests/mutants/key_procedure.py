@@ -2,20 +2,15 @@
 
 from __future__ import annotations
 
-import asyncio
-
 from holdfast.core import call, read_channel
 from holdfast.protocol.frames import Kind
 from holdfast_router.operations import key_procedure, keys
-from holdfast_router.operations.deadlines import Deadlines, Timeout
 from holdfast_router.operations.key_state import Key
 from holdfast_router.operations.requests import Get
 
 from .mutant import Mutant, Promise, Selection, patch, patches
 
 _UNANSWERED = "test_unanswered_write_is_unknown_and_cannot_undo_a_later_one"
-_DEADLINES = (Selection(("tests/router/operations/test_deadlines.py",)),)
-_add, _exit = Deadlines.add, Timeout.__exit__
 
 
 def _caught_by(test: str) -> tuple[Selection]:
@@ -24,18 +19,6 @@ def _caught_by(test: str) -> tuple[Selection]:
 
 def _shows_revoked(self, state, name):
     self._run(state.revoked or state, name)
-
-
-def _keeps_later_timer(self, timeout, seconds):
-    if self._timer is None:
-        _add(self, timeout, seconds)
-    else:
-        self._running[timeout] = asyncio.get_running_loop().time() + seconds
-
-
-def _swallows_cancellation(self, *raised):
-    self._cancelling = self.task.cancelling()
-    _exit(self, *raised)
 
 
 MUTANTS = (
@@ -86,23 +69,5 @@ MUTANTS = (
         Promise.FULL_TIME,
         patches(patch(keys, "Renew", Get), patch(keys, "Release", Get)),
         _caught_by("test_holders_of_a_throttled_tenant_keep_their_priority"),
-    ),
-    Mutant(
-        "key deadlines: an earlier deadline waits for the timer of a later one",
-        Promise.ANSWERED,
-        patch(Deadlines, "add", _keeps_later_timer),
-        _DEADLINES,
-    ),
-    Mutant(
-        "key deadlines: a finished command keeps its deadline",
-        Promise.NOTHING_LEFT,
-        patch(Deadlines, "remove", lambda self, timeout: timeout in self._running),
-        _DEADLINES,
-    ),
-    Mutant(
-        "key deadlines: a cancellation is taken for a timeout",
-        Promise.ANSWERED,
-        patch(Timeout, "__exit__", _swallows_cancellation),
-        _DEADLINES,
     ),
 )

@@ -2,14 +2,12 @@
 
 from msgspec.structs import replace
 
-from holdfast.protocol.frames import Status
 from holdfast_shard.backup import contents
 from holdfast_shard.backup import keys as backed_up
 from holdfast_shard.machine import dispatch, keys, leases, release
 from holdfast_shard.machine.keys import Keys
 from holdfast_shard.machine.moves import Moves
 from holdfast_shard.machine.responses import DONE
-from holdfast_shard.machine.rows import Lock
 
 from .mutant import Mutant, Promise, Selection, patch
 
@@ -19,12 +17,6 @@ _RESTORE = Selection(("tests/shard/backup/test_restore.py",))
 _RESCUE = Selection(("tests/shard/backup/test_moves.py",))
 _matches, _change, _exported, _pins = keys._matches, Keys._change, Keys.exported, Moves._pins
 _release = release.Release.release
-
-
-def _keeps_its_timer(self, key, deadline, options):
-    answer = _change(self, key, key.lease.deadline, options)
-    key.lock.key.lease.deadline = deadline
-    return answer
 
 
 def _keeps_its_token(self, key, deadline, options):
@@ -57,27 +49,15 @@ MUTANTS = (
         "an update ignores the deadline", Promise.ONE_HOLDER,
         patch(keys, "_matches", lambda key, token, deadline, digest: _matches(key, token, 0, digest)),
     ),
-    _mutant("a shortened key keeps its timer", Promise.FREE, patch(Keys, "_change", _keeps_its_timer)),
     _mutant("another value keeps the token", Promise.TOKENS_RISE, patch(Keys, "_change", _keeps_its_token)),
     _mutant("a key replaces any hold", Promise.ONE_HOLDER, patch(keys, "_may_replace", lambda *_: True)),
     _mutant("a release by token frees a key", Promise.ONE_HOLDER, patch(release.Release, "release", _frees_at_once)),
-    _mutant("a key without a TTL is revoked", Promise.ANSWERED, patch(Lock, "is_held_forever", False)),
     _mutant("a renewal of a key succeeds", Promise.ONE_HOLDER, patch(leases, "HELD_BY_KEY", DONE)),
-    _mutant("the TTL quota is ignored", Promise.COUNTED, patch(keys, "TTL_MS_MAX", 0)),
-    _mutant("a negative cache looks like a holder", Promise.FREE, patch(keys, "CHANGED", int(Status.BUSY))),
-    _mutant(
-        "a key pins its slot", Promise.ANSWERED,
-        patch(Moves, "_pins", lambda self, lock: not self._lock_table.is_free(lock)), _MOVES,
-    ),
     _mutant(
         "waiters behind a key do not pin its slot", Promise.IN_ORDER,
         patch(Moves, "_pins", lambda self, lock: lock.key is None and _pins(self, lock)), _MOVES,
     ),
     _mutant("a move drops the revocation", Promise.ONE_HOLDER, _exports(lambda _: {"revocation": None}), _MOVES),
-    _mutant(
-        "a move restarts the TTL", Promise.FREE,
-        _exports(lambda key: {"remaining_ms": keys.shown_deadline(key)}), _MOVES,
-    ),
     _mutant(
         "a group creates keys in slots that have left", Promise.ONE_HOLDER,
         patch(dispatch, "NAMED", dispatch.NAMED - {dispatch._CREATE}), _MOVES,

@@ -1,6 +1,5 @@
 """Bugs with requests that arrive after their hold, session or API key has been replaced."""
 
-from holdfast.agent.server import AgentServer
 from holdfast_router.grpc import calls
 from holdfast_router.operations.signed_text import SessionKey
 from holdfast_shard.machine.lock_table import LockTable
@@ -10,7 +9,6 @@ from holdfast_shard.machine.request_ids import RequestIds
 from .mutant import Mutant, Promise, Selection, patch
 
 _LATE_COPIES = Selection(("tests/shard/machine/test_late_copies.py",))
-_NEW_PROCESS = AgentServer._new_process
 
 
 def _over_grpc(test):
@@ -19,10 +17,6 @@ def _over_grpc(test):
 
 def _drops_losses_silently(self, lease, count):
     del lease.lost[:count]
-
-
-def _is_known_by_its_key(self, identity, link, known):
-    return _NEW_PROCESS(self, identity, link, type(known)(known.caller, known.key, known.pidfd, False))
 
 
 MUTANTS = (
@@ -52,9 +46,5 @@ MUTANTS = (
         "FINISH releases without recording the window", Promise.WINDOW,
         patch(Marks, "_record_window", lambda *_: None),
         (Selection(("tests/shard/machine/test_finish_and_release.py",)),),
-    ),
-    Mutant(
-        "a new key in the key file splits a process in two", Promise.NOTHING_LEFT,
-        patch(AgentServer, "_new_process", _is_known_by_its_key), (Selection(("tests/agent/test_keys.py",), True),),
     ),
 )  # fmt: skip

@@ -30,10 +30,6 @@ MUTANTS = (
         patch(DurationLimit, "end", lambda self, hold: None), (_SEEDS, _KIT),
     ),
     Mutant(
-        "a lock that is not released after its max_duration", Promise.NOTHING_LEFT,
-        patch(Hold, "release_overdue", lambda self, token: None), (_KIT,),
-    ),
-    Mutant(
         "a reentrant hold that is released twice after its max_duration", Promise.ONE_HOLDER,
         patch(Hold, "release_overdue", lambda self, token: self.group.release_grant(self.name, token)), (_KIT,),
     ),

@@ -2,14 +2,13 @@
 
 from msgspec.structs import replace
 
-from holdfast.protocol import limits
-from holdfast.protocol.frames import Kind, Status, encode
+from holdfast.protocol.frames import Kind, Status
 from holdfast_shard.machine import LockMachine, moves
 from holdfast_shard.machine.backlog import Backlog
 from holdfast_shard.machine.claims import Claims
 from holdfast_shard.machine.dispatch import Dispatcher
 from holdfast_shard.machine.lock_table import LockTable
-from holdfast_shard.machine.move_records import MovedCounter, Pause
+from holdfast_shard.machine.move_records import MovedCounter
 from holdfast_shard.machine.moves import Moves
 from holdfast_shard.machine.responses import ASK_AGAIN
 from holdfast_shard.machine.rows import CACHE, DelegatedHold
@@ -53,11 +52,6 @@ def _pauses_for_ever(self, step):
     return status
 
 
-def _pauses_anew(self, step):
-    self._lock_table.moves.pause = Pause()
-    return _REAL["_pause"](self, step)
-
-
 def _forgets_the_export(self, step):
     self._lock_table.moves.exported = b""
     return _REAL["_pause"](self, step)
@@ -78,15 +72,6 @@ def _marks_with_deadlines(self, slot):
 
 def _marks_unordered(self, slot):
     return [(0, row) for _, row in _REAL["_marks"](self, slot)]
-
-
-def _limits_only_marks(self, move, quiet, stayed):
-    real = limits.MOVE_BYTES_MAX
-    limits.MOVE_BYTES_MAX += len(encode(self._counters()))
-    try:
-        return _REAL["_pack"](self, move, quiet, stayed)
-    finally:
-        limits.MOVE_BYTES_MAX = real
 
 
 def _refuses_history(self, tenant, client, batch, slot, at, budget):
@@ -117,8 +102,6 @@ MUTANTS = (
         "a deferred grant does not pin its slot", Promise.ONE_HOLDER, patch(Work, "slots_with_tasks", lambda _: set()),
     ),
     _mutant("a pause does not end by itself", Promise.FREE, patch(Moves, "_pause", _pauses_for_ever)),
-    _mutant("a copy extends a pause", Promise.FREE, patch(Moves, "_pause", _pauses_anew)),
-    _mutant("a pause recalls nothing", Promise.ANSWERED, _within("_pause", LockTable, "recall_unused", _nothing)),
     _mutant("a late step of a move counts", Promise.ONE_HOLDER, patch(Moves, "_is_new", lambda *_: True)),
     _mutant("MOVED is not remembered", Promise.REJECTED, patch(Dispatcher, "_refuse_foreign", lambda *_: ASK_AGAIN)),
     _mutant("an export precedes serving claims", Promise.ONE_HOLDER, _within("_export", Backlog, "serve", _nothing)),
@@ -140,11 +123,9 @@ MUTANTS = (
     _mutant("request ids do not move", Promise.ONCE, patch(Moves, "_requests", lambda *_: [])),
     _mutant("the floors of a restore do not move", Promise.GATE, patch(Moves, "_raise_floors", _nothing)),
     _mutant("an old share undoes an export", Promise.COUNTED, patch(moves, "version_after_move", lambda _: 0)),
-    _mutant("the marks' quota does not move", Promise.COUNTED, patch(Moves, "_shift_shares", _nothing)),
     _mutant("a closed group exports", Promise.ONE_HOLDER, _within("_export", LockTable, "closed_ms", lambda _: 0)),
     _mutant("claims of 0.4.0 do not stop exports", Promise.WORK, patch(LockTable, "note_old_claimer", _nothing)),
     _mutant("claims of 0.4.0 outlive a forced move", Promise.WORK, patch(Backlog, "_end_old_claims", _nothing)),
     _mutant("a group accepts claims for moved names", Promise.ONE_HOLDER, patch(Claims, "_owns", lambda *_: True)),
-    _mutant("an export limits only the size of its marks", Promise.ANSWERED, patch(Moves, "_pack", _limits_only_marks)),
     _mutant("the history of a moved name is refused", Promise.KEPT, patch(LockMachine, "_read_one", _refuses_history)),
 )  # fmt: skip

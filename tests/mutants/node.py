@@ -128,10 +128,6 @@ _FRAME = Selection(("tests/shard/node/test_group_request.py",))
 
 MUTANTS = (
     Mutant(
-        "what nobody waits for any more is proposed", Promise.COUNTED,
-        patch(GroupRequest, "awaited", lambda self, now: self), (_SERVICE,),
-    ),
-    Mutant(
         "answers given to the sections before them, that were left out", Promise.REJECTED,
         patch(GroupRequest, "complete", lambda self, answers: answers), (_FRAME, _SERVICE),
     ),

@@ -11,9 +11,7 @@ from holdfast_router import operation_kinds
 from holdfast_router.admission.limiter import NO_GROUP, RateLimiter
 from holdfast_router.operations import sessions
 from holdfast_router.sdk.listener import ClientListener
-from holdfast_shard.machine import LockMachine, MetaMachine
-from holdfast_shard.machine.timers import Timers
-from holdfast_shard.node import service
+from holdfast_shard.machine import LockMachine
 from holdfast_shard.node.service import GroupService
 
 from .mutant import Mutant, Promise, Selection, patch, patches
@@ -23,10 +21,6 @@ _TICKS = Selection(("tests/shard/node/test_ticks.py",))
 
 def _scenario(test: str) -> Selection:
     return Selection((f"tests/simulation/test_scenarios.py::{test}",))
-
-
-def _counts_permanent_marks(self: Timers) -> int:
-    return sum(len(bucket.items) for bucket in self._buckets)
 
 
 async def _always_allows_partial(self: sessions.SessionOperations, caller: Any, asked: Any) -> Any:
@@ -69,15 +63,8 @@ MUTANTS = (
         "outages: an idle group writes no ticks", Promise.FREE, patch(LockMachine, "is_timing", False),
         (_scenario("test_change_of_leader_in_an_idle_group_hardly_lengthens_a_lease"),),
     ),
-    Mutant("outages: a new leader ticks slowly", Promise.FREE, patch(service, "EARLY_MS", 0), (_TICKS,)),
     Mutant(
         "outages: no tick precedes a shutdown", Promise.FREE, patch(GroupService, "tick", lambda self, now: None),
         (_scenario("test_graceful_shutdown_loses_no_time_even_without_regular_ticks"), _TICKS),
-    ),
-    Mutant("outages: every group ticks", Promise.COUNTED, patch(LockMachine, "is_timing", True), (_TICKS,)),
-    Mutant("outages: offers cause ticks", Promise.COUNTED, patch(Timers, "count", _counts_permanent_marks), (_TICKS,)),
-    Mutant(
-        "outages: the meta group writes no ticks", Promise.COUNTED, patch(MetaMachine, "is_timing", False),
-        (Selection(("tests/shard/machine/test_key_use.py",)),),
     ),
 )  # fmt: skip

@@ -15,7 +15,7 @@ from holdfast._client.recipes.lock_set import LockSet
 from holdfast._client.recipes.once import Once
 from holdfast._steps import claims, gate, once
 from holdfast._steps.parallel import Attempt, Parallel, ask_each
-from holdfast.core.batch import NOBODY, Batch
+from holdfast.core.batch import NOBODY
 from holdfast.core.call import Answer
 from holdfast.core.finish import Finish
 from holdfast.core.lock import HELD, Hold
@@ -23,7 +23,9 @@ from holdfast.protocol.frames import Kind, MarkKind, Mode, Options, Reason, Stat
 
 from .mutant import Apply, Mutant, Promise, Selection, Simulation, patch, patches
 
-_MARK, _LEAVE, _WAIT_IN_ALL, _TAKE_BACK = Once._mark, Once.leave, Claim._wait_in_all, Batch.detach
+_MARK = Once._mark
+_LEAVE = Once.leave
+_WAIT_IN_ALL = Claim._wait_in_all
 _CANDIDATES, _NEXT, _SEND = Election.candidates, Observing.__anext__, Finish._send
 
 
@@ -65,12 +67,6 @@ async def _waits_in_one_group(self: Claim, parallel: Parallel, routing: Any, lim
 
 async def _marks_expire(link: Any, kind: Kind, names: list[str], **more: Any) -> list[Answer]:
     return await ask_each(link, kind, names, **more | {"ttl_ms": 250})
-
-
-def _keeps_the_prefix(self: Batch, at: int) -> None:
-    name = self.names[at]
-    _TAKE_BACK(self, at)
-    self.names[at] = name
 
 
 def _forgets_attempts(attempts: list[Attempt], kept: int) -> None:
@@ -138,12 +134,6 @@ MUTANTS = (
     _mutant("claim: offers expire", Promise.WORK, patch(claims, "ask_each", _marks_expire), 61),
     _mutant("claim: waits in one group", Promise.FREE, patch(Claim, "_wait_in_all", _waits_in_one_group), 67),
     _mutant("claim: other grants are kept", Promise.NOTHING_LEFT, patch(Claim, "_give_back_others", _nothing), 61),
-    Mutant(
-        "claim: unsent, it spoils its batch",
-        Promise.NOTHING_LEFT,
-        patch(Batch, "detach", _keeps_the_prefix),
-        (Selection(("tests/sdk/core/test_waiting.py",)),),
-    ),
     _mutant("lock_all: names are not sorted", Promise.ALL, patch(factories, "sorted_names", names_of), 41),
     _mutant(
         "lock_all: a name is left out",

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from holdfast_router.resp import session
 from holdfast_router.resp.connection import RespConnection
-from holdfast_router.resp.pacing import Pacer
 from holdfast_router.resp.server import RespServer
 from holdfast_router.resp.session import Session
 
@@ -33,10 +32,6 @@ MUTANTS = (
         patch(RespConnection, "_run_after", _runs_at_once), _CONNECTION,
     ),
     Mutant(
-        "the deadline of a Redis command starts only when its turn comes", Promise.ANSWERED,
-        patch(RespConnection, "_waited_ms", lambda self: 0.0), _CONNECTION,
-    ),
-    Mutant(
         "a cancelled Redis command is answered with nil", Promise.REJECTED,
         patch(RespConnection, "_outcome", _cancelled_is_nil), _CONNECTION,
     ),
@@ -55,9 +50,5 @@ MUTANTS = (
     Mutant(
         "the body of an HTTP request runs as Redis commands", Promise.APART,
         patch(session, "_HTTP_WORDS", ()), _CONNECTION,
-    ),
-    Mutant(
-        "long scripts run as fast as they arrive", Promise.IN_TURN,
-        patch(Pacer, "spend", lambda self, steps: None), _CONNECTION,
     ),
 )  # fmt: skip

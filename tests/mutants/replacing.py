@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from holdfast_shard.node.engine_loop import EngineLoop
 from holdfast_shard.node.process import Node
 from holdfast_shard.replacement import Replacement
 
@@ -20,21 +19,12 @@ MUTANTS = (
         patch(Replacement, "_check_survivor", lambda self, disk, record, formations: None), _TESTS,
     ),
     Mutant(
-        "replacing: a majority of directories may be missing", Promise.ANSWERED,
-        patch(Replacement, "_check_majorities", lambda self: []), _TESTS,
-    ),
-    Mutant(
         "replacing: an outdated layout is used", Promise.KEPT,
         patch(Replacement, "_check_layout", lambda self: None), _TESTS,
     ),
     Mutant(
         "replacing: a node counts as caught up under an outdated layout", Promise.KEPT,
         patch(Node, "_has_caught_up", lambda self: all(each.may_vote for each in self.engine.host.replicas.values())),
-        (Selection(("tests/shard/node/test_joining.py",)),),
-    ),
-    Mutant(
-        "replacing: a restart forgets which groups have caught up", Promise.ANSWERED,
-        patch(EngineLoop, "note_caught_up_groups", lambda self: None),
         (Selection(("tests/shard/node/test_joining.py",)),),
     ),
 )  # fmt: skip

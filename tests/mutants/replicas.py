@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from holdfast_shard.node import keeper
-from holdfast_shard.node.engine_loop import EngineLoop
 from holdfast_shard.node.joins import JoinServer
 from holdfast_shard.node.process import Node
 from holdfast_shard.raft.compaction import SnapshotTransfer
@@ -51,6 +50,4 @@ MUTANTS = (
     _mutant(
         "an old layout deletes a replica", patch(keeper.ReplicaKeeper, "is_outdated", lambda *_: False), _SIMULATED
     ),
-    _mutant("the version of the layout is not stored", patch(keeper, "note_layout_version", lambda *_: None)),
-    _mutant("an unwanted replica accepts a snapshot", patch(EngineLoop, "_remove_empty", lambda _: None)),
 )

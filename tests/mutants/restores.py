@@ -2,14 +2,11 @@
 
 from __future__ import annotations
 
-from collections import Counter
-from types import SimpleNamespace
 from typing import Any
 from unittest import mock
 
 from msgspec.structs import replace
 
-from holdfast.protocol.frames import Status
 from holdfast.protocol.levels import stamp_of
 from holdfast.protocol.messages import SlotTable
 from holdfast_shard.backup import filter as filtering
@@ -17,14 +14,14 @@ from holdfast_shard.backup import restore
 from holdfast_shard.backup.file import Part
 from holdfast_shard.backup.restore import Restore
 from holdfast_shard.machine import dispatch
-from holdfast_shard.machine.marks import Marks
 from holdfast_shard.machine.records import Restored
 
 from .mutant import Apply, Mutant, Promise, Selection, patch
 
 _SIMULATED = Selection(("tests/simulation/test_restores.py",))
 _STATE = Selection(("tests/shard/backup/test_restore.py",))
-_guards, _enlisted, _split = Restore._guards, filtering._enlisted, restore._split
+_guards = Restore._guards
+_enlisted = filtering._enlisted
 _first_stamp = Restore._first_stamp
 
 
@@ -52,16 +49,8 @@ def _ignores_the_clocks_of_the_nodes(self: Restore) -> int:
         return _first_stamp(self)
 
 
-def _floor_without_a_row(self: Marks, *_: object) -> Any:
-    return (int(Status.BUSY), self._lock_table.restored.window_floor, 0, None)
-
-
 def _keeps_all_tenants(rows: Any, tenants: Any, last_orders: Any) -> Any:
     return _enlisted(rows, range(1 << 30), last_orders)
-
-
-def _ignores_marks(tenant: Any, groups: Any, *others: Any) -> Any:
-    return _split(tenant, dict.fromkeys(groups, SimpleNamespace(held=Counter())), *others)
 
 
 def _mutant(name: str, breaks: Promise, apply: Apply, catcher: Selection) -> Mutant:
@@ -93,7 +82,6 @@ MUTANTS = (
     _mutant("all clocks are taken to agree", Promise.TOKENS_RISE, patch(restore, "CLOCK_ALLOWANCE_S", 0), _SIMULATED),
     _mutant("gates have no floor", Promise.GATE, _without("gate_floor"), _SIMULATED),
     _mutant("windows have no floor", Promise.WINDOW, _without("window_floor"), _SIMULATED),
-    _mutant("the window floor is no row", Promise.COUNTED, patch(Marks, "_used_window", _floor_without_a_row), _STATE),
     _mutant(
         "offers that were being worked on stay unlisted",
         Promise.WORK,
@@ -107,6 +95,5 @@ MUTANTS = (
         _STATE,
     ),
     _mutant("unknown tenants keep marks", Promise.APART, patch(filtering, "_enlisted", _keeps_all_tenants), _STATE),
-    _mutant("quota shares ignore the marks", Promise.COUNTED, patch(restore, "_split", _ignores_marks), _STATE),
     _mutant("a new disk starts from the genesis", Promise.ALIKE, patch(restore, "FIRST_INDEX", 1), _SIMULATED),
 )

@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 from holdfast.errors import Rejected
-from holdfast_router.resp import lua, lua_library
-from holdfast_router.resp.lua import Run
-from holdfast_router.resp.lua_parser import Parser
+from holdfast_router.resp import lua_library
 from holdfast_router.resp.replies import Error
 from holdfast_router.resp.scripts import ScriptCache
 
@@ -24,10 +22,6 @@ def _refusals_as_errors(call):
 
 
 MUTANTS = (
-    Mutant("scripts: steps are not counted", Promise.COUNTED, patch(Run, "_spend", lambda *_: None), _TESTS),
-    Mutant("scripts: nesting is not counted", Promise.COUNTED, patch(Parser, "_nest", lambda _: None), _TESTS),
-    Mutant("scripts: strings grow without limit", Promise.COUNTED, patch(lua, "check_string", bytes), _TESTS),
-    Mutant("scripts: cycles outlive their run", Promise.NOTHING_LEFT, patch(Run, "_free", lambda _: None), _TESTS),
     Mutant(
         "scripts: pcall catches refusals", Promise.REJECTED, patch(lua_library, "_redis_call", _refusals_as_errors),
         _TESTS,

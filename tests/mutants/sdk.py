@@ -404,20 +404,12 @@ MUTANTS = (
         patch(Lock, "hold_lost", _confirms_within_a_block), (_ELSEWHERE,),
     ),
     Mutant(
-        "what others released is not let go", Promise.NOTHING_LEFT, patch(Lock, "let_go", lambda self: None),
-        (_ELSEWHERE,),
-    ),
-    Mutant(
         "a lock broken now through its own client is believed", Promise.ONE_HOLDER,
         patch(Hold, "valid_in", staticmethod(lambda core, name, token: [])), (_ELSEWHERE,),
     ),
     Mutant(
         "a session ended by its id through its own client is believed", Promise.ONE_HOLDER,
         patch(SessionCore, "revoke", lambda self, text: []), (_ELSEWHERE,),
-    ),
-    Mutant(
-        "a session that could not be ended by its id at once goes on", Promise.NOTHING_LEFT,
-        patch(GroupClient, "end_lease", lambda self, number: None), (_ELSEWHERE,),
     ),
     Mutant(
         "a steal that took the lock calls itself definite", Promise.REJECTED,

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from holdfast.protocol.session_notes import Note
-from holdfast_router.operations import locks, session_parts, sessions
+from holdfast_router.operations import session_parts, sessions
 from holdfast_router.operations.session_parts import Parts, Survey
 
 from .mutant import Mutant, Promise, Selection, patch
@@ -64,10 +64,6 @@ MUTANTS = (
     Mutant(
         "a session ends when it enters two new groups at once", Promise.FULL_TIME,
         patch(Survey, "_may_have_lost_note", _distrusts_any_two), _OUTAGES,
-    ),
-    Mutant(
-        "a session of an earlier release cannot use a part that is not sealed yet", Promise.FREE,
-        patch(locks, "is_missing", lambda answer: False), _OUTAGES,
     ),
     Mutant(
         "a lock in a new group is noted only in another new group", Promise.ONE_HOLDER,

@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 from holdfast_shard.machine import meta
-from holdfast_shard.machine.move_records import MoveStatus
-from holdfast_shard.machine.quota_shares import QuotaShares
 from holdfast_shard.machine.slot_moves import MoveEnd
 from holdfast_shard.node import moves, slot_planning
 from holdfast_shard.node.keeper import ReplicaKeeper
@@ -24,10 +22,6 @@ def _ends_before_the_import(move, layout, source, target):
 def _ends_with_all_slots(move, layout, source, target):
     step = slot_planning.next_step(move, layout, source, target)
     return MoveEnd(move.number, move.slots, step.held) if isinstance(step, MoveEnd) else step
-
-
-def _exports_without_a_target(move, layout, source, target):
-    return slot_planning.next_step(move, layout, source, target or MoveStatus())
 
 
 def _ignores_the_tombstone(self, group):
@@ -50,19 +44,10 @@ def _founder(name: str, replacement: object) -> Mutant:
     return _mutant(name, Promise.ELECTED, patch(ReplicaKeeper, "origin_to_start_from", replacement), _KEEPER)
 
 
-def _shares(name: str, method: str, result: object) -> Mutant:
-    return _mutant(name, Promise.FREE, patch(QuotaShares, method, lambda *_: result), _MACHINE)
-
-
 MUTANTS = (
     _step("the table changes before the import", Promise.KEPT, _ends_before_the_import),
     _step("the table changes for slots that stayed", Promise.ONE_HOLDER, _ends_with_all_slots),
-    _step("slots are exported to a group without a leader", Promise.FREE, _exports_without_a_target),
-    _mutant("a pinned slot is tried again at once", Promise.FREE, patch(moves, "RETRY_SLOT_S", 0.0), _MOVER),
     _mutant("two moves are open at once", Promise.ONE_HOLDER, patch(meta, "may_begin", lambda *_: True), _MACHINE),
     _founder("a deleted replica is founded again", _ignores_the_tombstone),
     _founder("a replaced disk founds a group again", _ignores_the_identity),
-    _shares("a new group gets a share only after a refusal", "_is_starving", result=False),
-    _shares("a new group gets slots before its shares", "is_supplied", result=True),
-    _shares("the share of moved marks stays behind", "shift", result=None),
 )

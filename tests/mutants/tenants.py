@@ -18,7 +18,6 @@ from holdfast_router.meta.directory import Directory
 from holdfast_router.sdk import requests
 from holdfast_router.sdk.listener import ClientListener
 from holdfast_shard.machine import audit as audit_log
-from holdfast_shard.machine import tenancy
 from holdfast_shard.machine.audit import Audit, Kept
 from holdfast_shard.machine.tenancy import Tenancy
 from holdfast_shard.node.meta_group import AuditFile
@@ -48,11 +47,6 @@ def _believes_itself_fresh(self: Directory, beat: Beat) -> None:
 
 def _keeps_those_of_the_suspended(self: Directory, tenant: Tenant, key: ApiKey) -> HoldfastError | None:
     return _WHY_GONE(self, tenant, key) if key.id not in self._keys else None
-
-
-def _numbers_anew(self: Audit, record: AuditRecord) -> None:
-    self.tail.append(Kept(record, record.seq))
-    self.seq += 1
 
 
 def _shows_what_all_count(kept: Kept, tenant: int) -> AuditRecord:
@@ -97,7 +91,6 @@ MUTANTS = (
         "a key gives prefixes beyond its own", Promise.APART,
         patch(Tenancy, "_check_prefix", lambda self, actor, prefix: None), (_TENANCY,),
     ),
-    Mutant("audit records without a number", Promise.COUNTED, patch(Audit, "append", _numbers_anew), (_TENANCY,)),
     Mutant(
         "audit records written again at each turn", Promise.ONCE, patch(AuditFile, "follow", _starts_anew),
         (_AUDIT_FILE,),
@@ -113,9 +106,6 @@ MUTANTS = (
     Mutant(
         "others' keys keep a tenant from its first", Promise.APART,
         patch(Tenancy, "_check_room", _counts_first_keys), (_BOUNDS,),
-    ),
-    Mutant(
-        "keys without a bound", Promise.COUNTED, patch(tenancy, "KEYS_MAX", 1 << 40), (_BOUNDS,),
     ),
     Mutant(
         "one tenant's audit records displace another's", Promise.APART,

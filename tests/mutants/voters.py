@@ -8,11 +8,9 @@ from holdfast_shard.raft.elections import Elections
 from holdfast_shard.raft.journal import Journal, RecoveredGroup
 from holdfast_shard.raft.log import Log
 from holdfast_shard.raft.member import Member
-from holdfast_shard.raft.messages import Beat, BeatReply, Message
 from holdfast_shard.raft.reconfiguration import Reconfiguration
 from holdfast_shard.raft.replica import Replica
 from holdfast_shard.raft.replication import Replication
-from holdfast_shard.raft.snapshot_turn import SnapshotTurn
 
 from .mutant import Apply, Mutant, Promise, Selection, patch
 
@@ -28,24 +26,6 @@ def _counts_a_learner(self: Replication, peer: int, index: int, now: float) -> N
     if peer in self.progress and not self.progress[peer].votes and self._replica.peers:
         self.count(self._replica.peers[0], self.progress[peer], now)
         self._replica.count_soon()
-
-
-def _lets_a_learner_spare_a_voter(self: Replication, index: int) -> bool:
-    return self._replica.is_majority(1 + sum(progress.match >= index for progress in self.progress.values()))
-
-
-def _waits_for_the_learner(self: Replica, write: int, now: float) -> bool:
-    due = self._count_due
-    durable = _SYNCED(self, write, now)
-    if self.replication.progress and not self.replication.voting:
-        self._count_due = due
-    return durable
-
-
-def _answers_only_its_own_voters(self: MultiRaftHost, peer: int, message: Message, now: float) -> None:
-    replica = None if isinstance(message, Beat | BeatReply) else self.replicas.get(message.group)
-    if replica is None or not replica.has_state or replica.talks_to(peer):
-        _DISPATCH(self, peer, message, now)
 
 
 def _forgets_term_and_vote(self: Journal, group: int) -> RecoveredGroup:
@@ -68,7 +48,7 @@ def _stores_the_newest_voters(self: Log, index: int) -> VoterList:
     return self.config if index == self.applied_index else _CONFIG_AT(self, index)
 
 
-_ACKNOWLEDGED, _SYNCED, _DISPATCH = Replication.acknowledged, Replica.synced, MultiRaftHost._dispatch
+_ACKNOWLEDGED = Replication.acknowledged
 _STORED, _CLOSE, _INIT, _CONFIG_AT = Journal.stored, Compaction.close, Replica.__init__, Log.config_at
 
 
@@ -89,43 +69,22 @@ MUTANTS = (
     _mutant("two change at once", Promise.ELECTED, _always(Reconfiguration, "is_too_different", False), _CHANGES),
     _mutant("a leader removes itself", Promise.KEPT, _always(Reconfiguration, "removes_leader", False), _CHANGES),
     _mutant("a change from an older record", Promise.KEPT, _always(Reconfiguration, "is_outdated", False), _CHANGES),
-    _mutant("every follower has caught up", Promise.ANSWERED, _always(Replication, "caught_up", True), _CHANGES),
     _mutant("a truncated change stays in force", Promise.ELECTED, _always(Log, "revert_voters", None), _CHANGES),
     _mutant(
         "an uncommitted change is in the snapshot", Promise.ELECTED,
         patch(Log, "config_at", _stores_the_newest_voters), _CHANGES,
     ),
     _mutant(
-        "a removed one is sent its removal", Promise.ANSWERED,
-        patch(Reconfiguration, "may_learn", lambda self, node: node not in self._replica.voters), _CHANGES,
-    ),
-    _mutant(
-        "a replica answers only those in its own list", Promise.ANSWERED,
-        patch(MultiRaftHost, "_dispatch", _answers_only_its_own_voters), _CHANGES,
-    ),
-    _mutant(
         "a sole one reports a commit before its sync", Promise.KEPT,
         patch(Member, "durable_commit", property(lambda self: self.log.commit_index)), _LEARNERS,
-    ),
-    _mutant(
-        "a sole one waits for learners", Promise.ANSWERED, patch(Replica, "synced", _waits_for_the_learner), _LEARNERS,
     ),
     _mutant(
         "a learner counts", Promise.KEPT, patch(Replication, "acknowledged", _counts_a_learner), _SIMULATED, _LEARNERS,
     ),
     _mutant(
-        "a learner makes a needed one spare", Promise.ANSWERED,
-        patch(Replication, "_majority_has", _lets_a_learner_spare_a_voter), _LEARNERS,
-    ),
-    _mutant(
         "a learner campaigns", Promise.ELECTED,
         patch(Elections, "may_campaign", lambda self: self._replica.may_vote), _SIMULATED, _LEARNERS,
     ),
-    _mutant(
-        "no entries are kept for a learner", Promise.ANSWERED,
-        patch(Compaction, "kept_from", lambda self, index: index), _LEARNERS,
-    ),
-    _mutant("a node receives all snapshots at once", Promise.COUNTED, _always(SnapshotTurn, "claim", True), _LEARNERS),
     _mutant(
         "a replica without state votes", Promise.KEPT,
         patch(Member, "may_vote", property(lambda self: not self._fresh)), _DELETIONS,

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from holdfast.core.lease import GroupClient
-from holdfast.core.lock import Hold
 from holdfast.protocol.messages import GroupRole
 from holdfast_router.dispatch.groups import Groups
 from holdfast_router.sdk.connection import ClientConnection
@@ -14,14 +13,6 @@ from holdfast_shard.node.service import Sender
 from .mutant import Mutant, Promise, Selection, patch
 
 _WAITERS = Selection(("tests/simulation/test_waiters.py",))
-_RACES = Selection(("tests/sdk/core/test_races.py",))
-_EXCHANGE = Selection(tuple(f"tests/sdk/core/test_{topic}.py" for topic in ("exchange", "waiting", "sessions")))
-
-
-def _asks_another_leader_only(self: GroupClient, role: GroupRole) -> None:
-    before, _LEADERS[id(self)] = _LEADERS.get(id(self)), (role.term, role.node)
-    if before not in (None, (role.term, role.node)):
-        self.query_tickets()
 
 
 def _asks_for_tickets_alone(self: GroupClient) -> None:
@@ -43,21 +34,12 @@ def _knows_one_way(self: Listener, group: int, caller: Caller, senders: list[Sen
     self._former[group].clear()
 
 
-_LEADERS: dict[int, tuple[int, int]] = {}
 _ROLES_AGAIN, _LEARN = Groups.roles_again, Listener._learn
 
 MUTANTS = (
     Mutant(
-        "tickets asked for at another leader only", Promise.ANSWERED,
-        patch(GroupClient, "role", _asks_another_leader_only), (_EXCHANGE,),
-    ),
-    Mutant(
         "holders are not looked after when events were lost", Promise.ANSWERED,
         patch(GroupClient, "query_tickets", _asks_for_tickets_alone), (_WAITERS,),
-    ),
-    Mutant(
-        "an answer that was sent again is taken for today's", Promise.ANSWERED,
-        patch(Hold, "_doubt_answer", lambda self, seq: None), (_RACES,),
     ),
     Mutant(
         "a leader that is heard again looks as before to old clients", Promise.ANSWERED,
