@@ -9,6 +9,8 @@ from pathlib import Path
 
 import pytest
 
+from tests.system.released.checkout import require_commit
+
 from .fresh import ROOT, TESTING, Fresh
 
 EVERYWHERE = (
@@ -52,6 +54,7 @@ def test_uncompiled_build_needs_no_mypy_and_is_platform_independent(tmp_path: Pa
 @pytest.mark.long
 @pytest.mark.timeout(900)
 def test_documented_git_command_installs_sdk_and_printed_hint_adds_command_line(tmp_path: Path) -> None:
+    require_commit("HEAD")
     fresh = Fresh(tmp_path)
     documented = re.findall(r"^pip install .+", (ROOT / "README.md").read_text(), re.MULTILINE)[0]
     fresh.run("sh", "-c", f"{fresh.bin}/" + re.sub(r"https://HOST/[\w-]+", f"file://localhost{ROOT}", documented))
@@ -63,6 +66,7 @@ def test_documented_git_command_installs_sdk_and_printed_hint_adds_command_line(
 @pytest.mark.long
 @pytest.mark.timeout(1800)
 def test_git_install_without_compiler_works_with_oldest_dependencies(tmp_path: Path) -> None:
+    require_commit("HEAD")
     fresh = Fresh(tmp_path)
     (tmp_path / "lowest.txt").write_text("\n".join(lowest()))
     url = f"git+file://localhost{ROOT}"  # as of a server: older releases of pip want its name

@@ -22,7 +22,7 @@ ROOT = Path(__file__).parents[3]
 
 def check_out(revision: str, directory: Path) -> Path:
     """Extract the files of a revision into ``directory``. Skip the test if git does not have the revision."""
-    require("git", partial(_why_unknown, revision))
+    require_commit(revision)
     archive = subprocess.run(["git", "archive", revision], cwd=ROOT, capture_output=True, check=True).stdout
     with tarfile.open(fileobj=io.BytesIO(archive)) as tree:
         tree.extraction_filter = getattr(tarfile, "data_filter", None)  # Debian 12's Python 3.11.2 has no filters.
@@ -30,7 +30,14 @@ def check_out(revision: str, directory: Path) -> Path:
     return directory
 
 
+def require_commit(revision: str) -> None:
+    """Skip the test unless git is installed and this source tree is a checkout that has the revision."""
+    require("git", partial(_why_unknown, revision))
+
+
 def _why_unknown(revision: str) -> str:
+    if not (ROOT / ".git").exists():  # Git would otherwise use a repository that encloses this directory.
+        return f"this source tree is not a git checkout: clone the repository to get the commit {revision}"
     found = subprocess.run(["git", "cat-file", "-e", revision], cwd=ROOT, capture_output=True, check=False)
     return f"this checkout does not have the commit {revision}: clone it with its history" if found.returncode else ""
 
