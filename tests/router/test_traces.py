@@ -31,6 +31,7 @@ from holdfast_router.operations.local_link import ask
 from holdfast_router.traces import tracer as tracing
 from holdfast_router.traces.recent import KEPT_MAX, KEPT_PER_TENANT_MAX, RecentTraces, Trace
 from tests.router.routers import LOCKER, Node
+from tests.support.polling import until
 
 SAMPLED = format_traceparent(7, 9)
 BATCH = encode(OperationBatch(1, 1, bytes([Kind.ACQUIRE]), [1], ["a"], [0], [0], [1000], [0], {}))
@@ -59,13 +60,6 @@ async def http(router):
         yield made
 
 
-async def until(found):
-    async with asyncio.timeout(20):
-        while not (result := found()):
-            await asyncio.sleep(0.005)
-    return result
-
-
 @contextlib.asynccontextmanager
 async def contended(router, node, waiters=1):
     """Hold a lock while other tasks wait for it. Yield the held lock, the waiting tasks and their traces."""
@@ -74,7 +68,7 @@ async def contended(router, node, waiters=1):
         held = first.lock(router.address)
         await held.acquire()
         tasks = [asyncio.ensure_future(second.lock(router.address).acquire()) for _ in range(waiters)]
-        await until(lambda: len(router.tracer.recent.latest(1)) == waiters)
+        await until(lambda: len(router.tracer.recent.latest(1)) == waiters, 20)
         yield held, tasks, router.tracer.recent.latest(1)
         for task in tasks:
             task.cancel()
@@ -102,7 +96,7 @@ async def test_trace_of_waiting_acquire_shows_every_hop(router, node):
 async def test_cancelled_acquire_ends_its_trace(router, node):
     async with contended(router, node) as (_, (waiting,), (trace,)):
         waiting.cancel()
-        await until(lambda: trace.outcome == "cancelled")
+        await until(lambda: trace.outcome == "cancelled", 20)
 
 
 @pytest.mark.parametrize("limit", ["WAITING_PER_TENANT_MAX", "WAITING_MAX"])
@@ -110,7 +104,7 @@ async def test_tracking_of_waiting_acquires_is_limited_in_number_and_time(router
     for name, value in {limit: 2, "WAIT_S_MAX": 0.0, "SWEEP_S": 0.01}.items():
         monkeypatch.setattr(tracing, name, value)
     async with contended(router, node, 3) as (_, _, traces):
-        await until(lambda: sorted(trace.outcome for trace in traces) == ["queued", "unknown", "unknown"])
+        await until(lambda: sorted(trace.outcome for trace in traces) == ["queued", "unknown", "unknown"], 20)
 
 
 async def test_sampling_ratio_applies_only_to_requests_without_trace_context(router, node, http):

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import socket
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator
 from pathlib import Path
 from random import Random
 
@@ -24,6 +24,7 @@ from holdfast.protocol.messages import META_GROUP, NO_NEW_WORK, Msg, Refusal
 from holdfast.protocol.stream import Connection
 from tests.sdk.service import GROUPS, KEY, Service
 from tests.sdk.world import World
+from tests.support.polling import until
 
 
 class Routers(Service):
@@ -70,12 +71,6 @@ async def agent_for(url: str, path: Path) -> AsyncIterator[str]:
         await agent.close()
 
 
-async def until(condition: Callable[[], object]) -> None:
-    async with asyncio.timeout(30):
-        while not condition():
-            await asyncio.sleep(0.01)
-
-
 @pytest.mark.parametrize(
     ("kind", "fault"),
     [("asyncio", "no meta"), ("threads", "cut off"), ("tunnel", "cut off"), ("tunnel", "silent"), ("agent", "silent")],
@@ -99,19 +94,19 @@ async def test_client_moves_to_the_router_that_serves_and_returns(routers, kind,
             return await (lock.acquire() if isinstance(lock, holdfast.Lock) else asyncio.to_thread(lock.acquire))
 
         locks = [await acquire("{a}1")]
-        await until(lambda: is_at(0))
+        await until(lambda: is_at(0), 30)
         routers.fault = fault
         locks.append(await acquire("{a}2"))
         assert is_at(2)
         routers.fault = ""
-        await until(lambda: is_at(0) and len(routers.connections) == 1)
+        await until(lambda: is_at(0) and len(routers.connections) == 1, 30)
         assert all(lock.held for lock in locks)
 
 
 async def test_admin_client_does_not_wait_for_silent_routers(routers: Routers) -> None:
     routers.fault = "silent"
     async with asyncio.timeout(30), holdfast.admin.connect(routers.url, KEY, timeout=600):
-        await until(lambda: list(map(routers.router_of, routers.connections)) == [2])
+        await until(lambda: list(map(routers.router_of, routers.connections)) == [2], 30)
 
 
 @pytest.mark.parametrize(

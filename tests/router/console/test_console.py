@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import time
-from collections.abc import Callable
 from typing import Any
 
 import grpc
@@ -19,16 +17,9 @@ from holdfast_router.console.routers import QUERIES_BURST, Routers
 from holdfast_router.operations import Caller
 from holdfast_router.operations.recent_callers import KEPT_MS, PER_TENANT_MAX, RecentCaller, RecentCallers
 from holdfast_router.peers import Gathered, Peers
+from tests.support.polling import wait_until
 
 from .conftest import ODD_NAMES, Served, Visitor
-
-
-def until(condition: Callable[[], Any], within_s: float = 15.0) -> Any:
-    end = time.monotonic() + within_s
-    while not (found := condition()):
-        assert time.monotonic() < end, "the condition was not met in time"
-        time.sleep(0.1)
-    return found
 
 
 def test_root_redirects_only_browsers_to_console(served: Served) -> None:
@@ -113,7 +104,7 @@ def test_activity_reports_operation_counts_and_quota_usage(served: Served, visit
         told = visitor.get("/console/activity?range=1h").json()
         return told if told["chart"]["totals"].get("rate") == refused and told["used"] == [1, 0, 2] else None
 
-    told = until(shown)
+    told = wait_until(shown, "the console to update", interval_s=0.1)
     assert told["tenant"]["quotas"]["rate"] == 1
     assert told["coverage"] == {"responded": 1, "missing": 0, "names": []}
     assert visitor.get("/console/activity?range=1y").status_code == 400
@@ -124,7 +115,11 @@ def test_activity_shows_no_counts_to_a_key_with_a_prefix(served: Served, visitor
     limited = served.admin("key.create", tenant="teams", name="one", role="admin", prefix="one/")["api_key"]
     served.post("/v1/acquire", key, name="two/a", ttl_ms=60_000)
     visitor.sign_in(key)
-    until(lambda: visitor.get("/console/activity?range=5m").json()["chart"]["totals"])
+    wait_until(
+        lambda: visitor.get("/console/activity?range=5m").json()["chart"]["totals"],
+        "the console to update",
+        interval_s=0.1,
+    )
     assert visitor.get("/console/activity").json()["used"] == [1, 0, 0]
     visitor.sign_in(limited)
     shown = visitor.get("/console/activity?range=5m").json()
@@ -149,7 +144,7 @@ def test_contended_locks_are_sorted_by_their_number_of_waiters(served: Served, v
             told = visitor.get("/console/awaited", params={"prefix": "awaited/"}).json()
             return told if [lock["waiters"] for lock in told["locks"]] == [3, 1] else None
 
-        told = until(shown)
+        told = wait_until(shown, "the console to update", interval_s=0.1)
     assert [lock["name"] for lock in told["locks"]] == ["awaited/" + ODD_NAMES[1], "awaited/" + ODD_NAMES[0]]
     assert (told["looked_at"], told["whole"]) == (len(ODD_NAMES), True)
 
@@ -241,4 +236,4 @@ def test_refusals_by_a_group_count_as_current_refusals(served: Served, visitor: 
         served.traced("/v1/acquire", key, name="a")
         return visitor.get("/console/activity").json()["recent"].get("held")
 
-    until(is_shown, 60)
+    wait_until(is_shown, "the console to update", 60, interval_s=0.1)

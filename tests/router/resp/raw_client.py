@@ -62,8 +62,3 @@ async def listening(router, default_key):
     finally:
         for client in clients:
             client.writer.transport.abort()
-
-
-async def until(condition):
-    while not condition():
-        await asyncio.sleep(0.002)

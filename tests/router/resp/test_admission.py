@@ -16,7 +16,8 @@ from holdfast_router.operations._key_holders import Allowance, KeyHolders
 from holdfast_router.operations.key_state import STRING, KeyState
 from holdfast_router.resp import server
 from tests.router.resp.lock_scripts import SCRIPTS
-from tests.router.resp.raw_client import listening, packed, until
+from tests.router.resp.raw_client import listening, packed
+from tests.support.polling import until
 
 pytestmark = pytest.mark.timeout(60)
 NUMBERS = count()
@@ -54,7 +55,7 @@ async def holder(request, node, router, api_key, dial):
     else:
         for _ in range(4):
             (await dial()).send("BLPOP lock-signal:a 0")
-        await until(lambda: sum(len(each.tasks) for each in router.resp.connections) == 4)
+        await until(lambda: sum(len(each.tasks) for each in router.resp.connections) == 4, 60)
     return await dial()
 
 
@@ -115,9 +116,9 @@ async def test_lookups_share_only_a_read_that_has_not_been_sent(monkeypatch):
     monkeypatch.setattr(_key_holders, "read_state", read)
     holders = KeyHolders(lambda _: None, lambda _: PLANS["free"].quotas)
     early = asyncio.gather(*(holders.state_of(1, "a") for _ in range(1000)))
-    await until(lambda: reads)
+    await until(lambda: reads, 60)
     late = asyncio.create_task(holders.state_of(1, "a"))
-    await until(lambda: len(reads) == 2)
+    await until(lambda: len(reads) == 2, 60)
     for response, state in zip(reads, ("old", "new"), strict=True):
         response.set_result(state)
     assert (set(await early), await late) == ({"old"}, "new")

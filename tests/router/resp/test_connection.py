@@ -17,8 +17,9 @@ from holdfast_router.resp import connection, pacing, server
 from holdfast_router.resp.connection import PIPELINED_BYTES_MAX, PIPELINED_MAX
 from holdfast_router.resp.protocol import ANONYMOUS_BYTES_MAX, COMMAND_BYTES_MAX
 from holdfast_router.resp.session import QUEUED_MAX
-from tests.router.resp.raw_client import listening, packed, until
+from tests.router.resp.raw_client import listening, packed
 from tests.router.routers import LOCKER, OTHER, PREFIXED, READER
+from tests.support.polling import until
 from tests.support.tenants import key_text
 
 pytestmark = pytest.mark.timeout(60)
@@ -61,7 +62,7 @@ class Gate:
 
     async def holds(self, commands):
         """Check that exactly this many commands have started, after the router has had turns to start more."""
-        await until(lambda: len(self.waiting) >= commands)
+        await until(lambda: len(self.waiting) >= commands, 60)
         for _ in range(50):
             await asyncio.sleep(0)
         assert len(self.waiting) == commands
@@ -186,7 +187,7 @@ async def test_deadline_includes_the_wait_for_earlier_commands_except_blpop(dial
     client = await dial()
     client.send("TIME", f"SET lock:{key} v", f"BLPOP lock-signal:{key} 0.2", "TIME")
     await gate.holds(1)
-    await until(lambda: gate.callers[0].elapsed_ms() > 100)
+    await until(lambda: gate.callers[0].elapsed_ms() > 100, 60)
     opened_ms = gate.callers[0].heard().arrived_ms
     gate.open()
     assert [await client.reply() for _ in range(4)][1:3] == ["+OK", "*-1"]
@@ -203,7 +204,7 @@ async def test_commands_still_run_after_the_client_has_hung_up(dial, router, gat
     await gate.holds(2)
     gate.open()
     assert await listening_on.until_closed() == b"$-1\r\n"
-    await until(lambda: not router.resp.connections)
+    await until(lambda: not router.resp.connections, 60)
     assert await (await dial()).call(f"EXISTS {key}a {key}b") == ":2"
 
 
@@ -292,7 +293,7 @@ async def test_blpop_waits_until_the_lock_is_free_or_the_client_is_gone(dial, no
         each.send("PING", f"BLPOP lock-signal:{key} 0")
         await each.reply()
     gone.writer.close()
-    await until(lambda: len(router.resp.connections) == 1)
+    await until(lambda: len(router.resp.connections) == 1, 60)
     await router.operations.release(caller, Release(lock_id=grant.lock_id))
     assert await client.reply() == [f"lock-signal:{key}", "1"]
 
@@ -338,7 +339,7 @@ async def test_anonymous_connections_from_one_address_are_limited(node, router, 
         first = await dial(None)
         assert await (await dial(None)).until_closed() == b"-ERR max number of clients reached\r\n"
         first.writer.close()
-        await until(lambda: not router.resp.connections)
+        await until(lambda: not router.resp.connections, 60)
         await dial()
 
 
@@ -385,7 +386,7 @@ async def test_costly_command_delays_all_connections_of_only_its_tenant(dial, ro
     await client.call("SET paced v")
     await client.call(costly)
     second.send("PING")
-    await until(lambda: any(each._turn for each in router.resp.connections))
+    await until(lambda: any(each._turn for each in router.resp.connections), 60)
     assert await other.call("EVAL 'return 1' 0") == ":1"
     await router.resp.finish()
     assert (await second.until_closed()).startswith(b"-TRYAGAIN this router is stopping")

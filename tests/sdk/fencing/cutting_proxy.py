@@ -14,12 +14,11 @@ from __future__ import annotations
 
 import contextlib
 import itertools
-import select
-import socket
-import threading
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
-from typing import Literal, Self
+from typing import Literal
+
+from tests.support.proxy import Connection, Proxy
 
 
 @dataclass
@@ -41,29 +40,18 @@ def every_cut() -> Iterator[Cut]:
                 return
 
 
-class CuttingProxy:
+class CuttingProxy(Proxy):
     def __init__(self, server: str) -> None:
         """Listen for connections to ``server``, which is ``HOST:PORT`` or the path of a Unix socket."""
-        self._server = server
-        self._listener = socket.create_server(("127.0.0.1", 0))
-        self.port: int = self._listener.getsockname()[1]
-        self.address = f"127.0.0.1:{self.port}"
-        self._clients: list[socket.socket] = []
-        self._mutex = threading.Lock()
+        super().__init__()
+        self._pending: dict[Connection, Cut | None] = {}
+        """The connections that wait for a response, each with the cut for its request."""
         self._cut: Cut | None = None
         self._requests = 0
         self._meanwhile: Callable[[], object] | None = None
         self._failures: list[Exception] = []
-
-    def __enter__(self) -> Self:
-        threading.Thread(target=self._accept, daemon=True).start()
-        return self
-
-    def __exit__(self, *error: object) -> None:
-        for each in (self._listener, *self._clients):
-            with contextlib.suppress(OSError):
-                each.shutdown(socket.SHUT_RDWR)
-        self._listener.close()
+        self.port = self.forward(server)
+        self.address = f"127.0.0.1:{self.port}"
 
     @contextlib.contextmanager
     def cutting(self, cut: Cut, meanwhile: Callable[[], object] | None = None) -> Iterator[None]:
@@ -80,51 +68,23 @@ class CuttingProxy:
             if self._failures:
                 raise self._failures.pop()
 
-    def _accept(self) -> None:
-        with contextlib.suppress(OSError):
-            while True:
-                client, _ = self._listener.accept()
-                client.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-                self._clients.append(client)
-                threading.Thread(target=self._serve, args=(client,), daemon=True).start()
-
-    def _serve(self, client: socket.socket) -> None:
-        with contextlib.suppress(OSError), client:
-            with self._connect() as server:
-                cut = self._forward(client, server)
-            if cut is not None:
-                cut.happened = True
-                try:
-                    if self._meanwhile is not None:
-                        self._meanwhile()
-                except Exception as failure:  # noqa: BLE001 - cutting() raises it
-                    self._failures.append(failure)
-
-    def _connect(self) -> socket.socket:
-        if self._server.startswith("/"):
-            server = socket.socket(socket.AF_UNIX)
-            server.connect(self._server)
-        else:
-            host, _, port = self._server.rpartition(":")
-            server = socket.create_connection((host, int(port)))
-            server.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-        return server
-
-    def _forward(self, client: socket.socket, server: socket.socket) -> Cut | None:
-        """Copy data in both directions until one side closes or a cut is due. Return that cut."""
-        cut = None
-        is_in_request = False
-        while True:
-            for source in select.select((server, client), (), ())[0]:
-                data = source.recv(65536)
-                if not data or (source is server and cut is not None):
-                    return cut
-                if source is client and not is_in_request:
-                    cut = self._count_request()
-                    if cut is not None and cut.when == "before":
-                        return cut
-                is_in_request = source is client
-                (server if is_in_request else client).sendall(data)
+    def should_cut(self, connection: Connection, data: bytes, *, is_request: bool) -> bool:
+        if is_request and data:
+            if connection not in self._pending:
+                self._pending[connection] = self._count_request()
+            cut = self._pending[connection]
+            if cut is None or cut.when == "after":
+                return False
+        elif (cut := self._pending.pop(connection, None)) is None:
+            return False
+        connection.server.close()
+        cut.happened = True
+        try:
+            if self._meanwhile is not None:
+                self._meanwhile()
+        except Exception as failure:  # noqa: BLE001 - cutting() raises it
+            self._failures.append(failure)
+        return True
 
     def _count_request(self) -> Cut | None:
         with self._mutex:

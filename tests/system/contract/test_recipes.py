@@ -17,10 +17,12 @@ import holdfast.admin
 from holdfast.fencing import TokenTooOld
 from holdfast.v1 import locks_pb2, recipes_pb2
 from tests.router.grpc.calling import Refusal
+from tests.support.polling import until
 
 from .conftest import client_of
 
 YEAR_MS = 366 * 86_400_000
+POLL_S = 0.06  # This stays within the rate limit of administration requests.
 PATIENCE_S = 20
 RPCS = {
     method.name.lower(): method
@@ -159,17 +161,11 @@ async def refused(code, work):
     return caught.value.facts
 
 
-async def until(condition):
-    async with asyncio.timeout(PATIENCE_S):
-        while not await condition():
-            await asyncio.sleep(0.06)  # within the rate of administration requests
-
-
 async def waiters_reach(sdk, name, count):
     async def is_reached():
         return (await sdk.get(name)).waiters == count
 
-    await until(is_reached)
+    await until(is_reached, PATIENCE_S, interval_s=POLL_S)
 
 
 async def test_job_started_by_many_callers_at_once_runs_once_and_the_sdk_skips_it(call, sdk, name):
@@ -281,7 +277,7 @@ async def test_caller_that_leaves_while_waiting_gets_no_lock(connect, operator, 
             [usage] = [each async for each in operator.usage(name)]
             return usage.quotas["waiters"].used == count
 
-        await until(is_reached)
+        await until(is_reached, PATIENCE_S, interval_s=POLL_S)
 
     call = connect((await operator.create_tenant(name)).api_key)
     fields = {"campaign": {"name": "a"}, "once": {"name": "a", "every_ms": YEAR_MS}, "claim": {"names": ["a"]}}

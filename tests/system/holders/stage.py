@@ -7,17 +7,16 @@ import contextlib
 import inspect
 import os
 import signal
-import socket
-import subprocess
 import time
 from collections.abc import AsyncIterator, Callable
 from pathlib import Path
 
 import holdfast.admin
 from holdfast.cluster import LocalCluster, Shape
+from tests.support.agent import AgentProcess
+from tests.support.proxy import Proxy
 
 from .holder import PATIENCE_S, Timeline, wait_until
-from .proxy import Proxy
 from .ways import HOLDFAST
 
 STARTS_MAX = 4
@@ -31,49 +30,35 @@ def environment(**settings: str) -> dict[str, str]:
 
 
 class Agent:
+    """An agent whose methods wait without blocking the event loop."""
+
     def __init__(self, stage: Stage, name: str, *options: str, can_reload: bool = False) -> None:
-        path = stage.folder / f"{name}.sock"
         self._guardian = stage.cluster.guardian
-        self.url = f"holdfast+unix://{path}"
-        self._path = path
-        self._log = path.with_suffix(".log")
-        self._command = [HOLDFAST, "agent", "--listen", str(path), *options]
-        self._environment = environment(HOLDFAST_URL=stage.addresses["HOLDFAST_URL"])
-        self._executable = (
-            HOLDFAST if can_reload else None
-        )  # A copy made by tests.support.preloaded cannot execute itself.
-        self._process: subprocess.Popen | None = None
+        self._agent = AgentProcess(
+            stage.folder / f"{name}.sock", *options, env=environment(HOLDFAST_URL=stage.addresses["HOLDFAST_URL"]),
+            executable=HOLDFAST if can_reload else None, start_new_session=True, preexec_fn=self._guardian.enlist,
+        )  # fmt: skip
+        self.url = self._agent.url
 
     async def start(self) -> None:
-        self._spawn()
-        await wait_until(self._listens, "the agent to listen")
-
-    def _spawn(self) -> None:
-        with self._log.open("ab") as log:
-            self._process = subprocess.Popen(
-                self._command, executable=self._executable, env=self._environment, stdin=subprocess.DEVNULL, stderr=log,
-                start_new_session=True, preexec_fn=self._guardian.enlist,  # noqa: PLW1509 - one system call
-            )  # fmt: skip
+        self._agent.spawn()
+        await wait_until(self._agent.is_ready, "the agent to listen")
 
     def send(self, number: signal.Signals) -> None:
-        self._process.send_signal(number)
+        self._agent.process.send_signal(number)
 
     async def stop(self, number: signal.Signals = signal.SIGKILL) -> None:
-        self._guardian.drop(self._process.pid)
+        self._guardian.drop(self._agent.process.pid)
         self.send(number)
-        await wait_until(lambda: self._process.poll() is not None, "the agent to exit")
+        await wait_until(lambda: self._agent.process.poll() is not None, "the agent to exit")
 
     async def restart(self, number: signal.Signals) -> None:
         await self.stop(number)
         await self.start()
 
     async def reload(self) -> None:
-        self.send(signal.SIGHUP)
-        await wait_until(lambda: self._log.read_text().count('"the agent listens"') == 2, "the agent to reload")
-
-    def _listens(self) -> bool:
-        with socket.socket(socket.AF_UNIX) as probe:
-            return probe.connect_ex(str(self._path)) == 0
+        self._agent.begin_reload()
+        await wait_until(self._agent.is_ready, "the agent to reload")
 
 
 class Stage:
@@ -100,12 +85,12 @@ class Stage:
     async def running(self, *, agent_reloads: bool) -> AsyncIterator[None]:
         async with contextlib.AsyncExitStack() as stack:
             self.cluster = cluster = stack.enter_context(LocalCluster(shape=Shape(1, 2, 1)))
-            stack.push_async_callback(self.proxy.close)
+            stack.enter_context(self.proxy)
             self.addresses = {
-                "HOLDFAST_URL": "holdfast://" + await self.proxy.forward(cluster.url.removeprefix("holdfast://")),
-                "HOLDFAST_HTTP_URL": "http://" + await self.proxy.forward(cluster.http_url.removeprefix("http://")),
-                "HOLDFAST_GRPC": await self.proxy.forward(cluster.grpc_address),
-                "HOLDFAST_RESP_URL": "redis://" + await self.proxy.forward(cluster.resp_address),
+                "HOLDFAST_URL": "holdfast://" + self._forward(cluster.url.removeprefix("holdfast://")),
+                "HOLDFAST_HTTP_URL": "http://" + self._forward(cluster.http_url.removeprefix("http://")),
+                "HOLDFAST_GRPC": self._forward(cluster.grpc_address),
+                "HOLDFAST_RESP_URL": "redis://" + self._forward(cluster.resp_address),
             }
             self.agent = Agent(self, "agent", can_reload=agent_reloads)
             stack.push_async_callback(self.agent.stop)
@@ -113,6 +98,9 @@ class Stage:
             operator = holdfast.admin.connect(cluster.url, cluster.operator_key, timeout=PATIENCE_S)
             self.operator = await stack.enter_async_context(operator)
             yield
+
+    def _forward(self, address: str) -> str:
+        return f"127.0.0.1:{self.proxy.forward(address)}"
 
     async def together(self, what: str, action: Callable[[], object]) -> float:
         """Wait for all other cases, run ``action`` once for all of them, and return the time at which it was done."""

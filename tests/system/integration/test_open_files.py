@@ -8,7 +8,7 @@ import os
 import resource
 import socket
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from pathlib import Path
@@ -19,6 +19,7 @@ import pytest
 from holdfast.cluster import LocalCluster, Shape
 from holdfast.cluster.server_process import ServerProcess
 from holdfast.servers.connections import FILES_KEPT
+from tests.support.polling import wait_until
 
 ROOM = 20
 """Spare descriptors: more than the server needs to reopen its own connections, which also hit the limit."""
@@ -87,13 +88,6 @@ def listener(request: pytest.FixtureRequest, cluster: LocalCluster) -> Iterator[
     resource.prlimit(server.pid, resource.RLIMIT_NOFILE, limits)
 
 
-def until(holds: Callable[[], bool]) -> None:
-    end = time.monotonic() + TIMEOUT_S
-    while not holds():
-        assert time.monotonic() < end
-        time.sleep(0.01)
-
-
 def said(caller: socket.socket) -> bytes | None:
     """Return the received bytes: None if there are none yet, and empty if the connection was closed."""
     try:
@@ -109,17 +103,17 @@ def test_server_at_file_limit_delays_or_rejects_connections_and_recovers(listene
     listener.limit(3)
     with listener.calling() as (caller,):
         caller.sendall(ASKED)
-        until(lambda: bool(listener.told()))
+        wait_until(lambda: bool(listener.told()), "a log message", TIMEOUT_S)
         assert "LimitNOFILE" in listener.told()[0]["why"]
         cpu_s = listener.cpu_s
         time.sleep(0.5)
         assert listener.cpu_s - cpu_s < 0.25, "it tries without end"
         assert said(caller) is None
         listener.limit(listener.open_files + FILES_KEPT + ROOM)
-        until(lambda: bool(said(caller)))
+        wait_until(lambda: bool(said(caller)), "a response", TIMEOUT_S)
     with listener.calling(CALLERS) as callers:
-        until(lambda: said(callers[-1]) == b"")
+        wait_until(lambda: said(callers[-1]) == b"", "the connection to close", TIMEOUT_S)
         assert said(callers[0]) is None
         callers[0].sendall(ASKED)
-        until(lambda: bool(said(callers[0])))
-    until(listener.serves)
+        wait_until(lambda: bool(said(callers[0])), "a response", TIMEOUT_S)
+    wait_until(listener.serves, "the listener to serve", TIMEOUT_S)

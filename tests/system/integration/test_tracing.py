@@ -26,6 +26,7 @@ from holdfast.v1.locks_pb2 import AcquireRequest
 from holdfast.v1.locks_pb2_grpc import LockServiceStub
 from loadtests.harness.local_agent import local_agent
 from loadtests.harness.otlp_receiver import OtlpReceiver
+from tests.support.polling import until
 
 pytestmark = pytest.mark.long
 PARENT = "00f067aa0ba902b7"
@@ -61,13 +62,6 @@ async def http(cluster):
         yield made
 
 
-async def until(found):
-    async with asyncio.timeout(30):
-        while not (result := found()):
-            await asyncio.sleep(0.03)
-    return result
-
-
 def spans_of(receiver, trace_id):
     return {span.name: (service, span) for service, span in receiver.spans() if span.trace_id.hex() == trace_id}
 
@@ -77,13 +71,13 @@ async def contend(cluster, receiver, name, trace_id, acquire):
     async with holdfast.connect(cluster.url, cluster.api_key) as client:
         async with client.lock(name):
             waiting = asyncio.ensure_future(acquire())
-            await until(lambda: "apply" in spans_of(receiver, trace_id) or waiting.done())
+            await until(lambda: "apply" in spans_of(receiver, trace_id) or waiting.done(), 30, interval_s=0.03)
         return await waiting
 
 
 async def check_tree(receiver, trace_id, above):
     expected = above | BELOW_THE_ROUTER
-    await until(lambda: spans_of(receiver, trace_id).keys() >= expected.keys())
+    await until(lambda: spans_of(receiver, trace_id).keys() >= expected.keys(), 30, interval_s=0.03)
     found = spans_of(receiver, trace_id)
     names = {span.span_id.hex(): name for name, (_, span) in found.items()} | {PARENT: "caller"}
     assert {
@@ -157,14 +151,14 @@ async def test_grpc_request_is_traced_with_its_request_id(cluster, receiver):
         await contend(cluster, receiver, "g", trace_id, lambda: ask(asked, metadata=metadata))
     above = {root: ("holdfast-router", "caller"), "router acquire": ("holdfast-router", root)}
     await check_tree(receiver, trace_id, above)
-    (line,) = await until(lambda: logged(cluster, "order-17"))
+    (line,) = await until(lambda: logged(cluster, "order-17"), 30, interval_s=0.03)
     assert (line["trace_id"], line["status"]) == (trace_id, "OK")
 
 
 async def test_exemplars_refer_to_spans_and_all_metrics_are_exported(cluster, receiver, http):
     trace_id = secrets.token_hex(16)
     await http.get("/v1/locks/e", headers={"traceparent": f"00-{trace_id}-{PARENT}-01"})
-    await until(lambda: "router get" in spans_of(receiver, trace_id))
+    await until(lambda: "router get" in spans_of(receiver, trace_id), 30, interval_s=0.03)
     ids = {name: span.span_id for name, (_, span) in spans_of(receiver, trace_id).items()}
 
     def exemplars():
@@ -172,14 +166,18 @@ async def test_exemplars_refer_to_spans_and_all_metrics_are_exported(cluster, re
         return {(name, each.span_id) for name, point in points for each in point.exemplars}
 
     wanted = {("holdfast.tenant.request_seconds", ids["router get"]), ("holdfast.group.commit_seconds", ids["commit"])}
-    await until(lambda: exemplars() >= wanted)
+    await until(lambda: exemplars() >= wanted, 30, interval_s=0.03)
     http.headers["authorization"] = f"Bearer {cluster.operator_key}"
     assert trace_id not in (await http.get("/metrics")).text
     page = await http.get("/metrics", headers={"accept": "application/openmetrics-text"})
     families = {family.name: family.samples for family in text_string_to_metric_families(page.text) if family.samples}
     shown = [each.exemplar.labels for each in families["holdfast_tenant_request_seconds"] if each.exemplar]
     assert {"trace_id": trace_id, "span_id": ids["router get"].hex()} in shown
-    await until(lambda: families.keys() <= {metric.name.replace(".", "_") for _, metric in receiver.metrics()})
+    await until(
+        lambda: families.keys() <= {metric.name.replace(".", "_") for _, metric in receiver.metrics()},
+        30,
+        interval_s=0.03,
+    )
 
 
 async def test_redis_commands_are_traced_without_their_values_or_scripts(receiver):
@@ -191,9 +189,15 @@ async def test_redis_commands_are_traced_without_their_values_or_scripts(receive
         assert client.set("traced", "private", nx=True, ex=60)
         assert client.eval(script, 1, "traced", "private") == 1
         for command, operation in (("SET", "router create"), ("EVAL", "router update")):
-            (root,) = await until(lambda name=command: [span for _, span in receiver.spans() if span.name == name])
+            (root,) = await until(
+                lambda name=command: [span for _, span in receiver.spans() if span.name == name], 30, interval_s=0.03
+            )
             trace_id = root.trace_id.hex()
-            await until(lambda wanted={operation, "commit"}, at=trace_id: spans_of(receiver, at).keys() >= wanted)
+            await until(
+                lambda wanted={operation, "commit"}, at=trace_id: spans_of(receiver, at).keys() >= wanted,
+                30,
+                interval_s=0.03,
+            )
             spans = {name: span for name, (_, span) in spans_of(receiver, trace_id).items()}
             assert spans[operation].parent_span_id == root.span_id
             assert attributes_of(spans[operation])["holdfast.lock.name"] == "traced"

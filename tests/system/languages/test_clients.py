@@ -26,7 +26,7 @@ from tests.support.optional import needs
 from tests.support.polling import wait_until
 from tests.system.released.checkout import check_out, environment_of
 
-from .proxy import Proxy
+from .proxy import HoldProxy
 from .scenario import CLIENTS, PATIENCE_S, Program, await_free, break_lock, build_go, php_curl, state
 
 HERE = Path(__file__).parent
@@ -118,11 +118,11 @@ def test_holder_shows_its_process_unless_the_variable_replaces_or_withholds_it(c
 
 def test_lock_survives_a_lost_response_and_a_disconnect_and_is_released_once_broken(command, cluster, name):
     with (
-        Proxy(cluster.http_url, lose_first=True) as proxy,
+        HoldProxy(cluster.http_url, lose_first=True) as proxy,
         Program([*command, "120", name, f"{name} last"], cluster, proxy.url) as program,
     ):
         token = program.token()
-        proxy.cut()
+        proxy.reset()
         wait_until(lambda: proxy.resumed, "the hold to be resumed", PATIENCE_S)
         assert state(cluster, name)["holders"][0]["token"] == token
         break_lock(cluster, name)
@@ -132,7 +132,7 @@ def test_lock_survives_a_lost_response_and_a_disconnect_and_is_released_once_bro
 @pytest.mark.long
 def test_lock_survives_a_restart_of_the_router(command, cluster, name):
     with (
-        Proxy(cluster.http_url) as proxy,
+        HoldProxy(cluster.http_url) as proxy,
         Program([*command, "120", name, f"{name} last"], cluster, proxy.url) as program,
     ):
         token = program.token()
@@ -148,25 +148,25 @@ def test_lock_survives_a_restart_of_the_router(command, cluster, name):
 @pytest.mark.long
 def test_client_replaces_silent_connection_and_reports_loss_when_partitioned(command, cluster, name):
     with (
-        Proxy(cluster.http_url) as proxy,
+        HoldProxy(cluster.http_url) as proxy,
         Program([*command, "5", name, f"{name} last"], cluster, proxy.url) as program,
     ):
         token = program.token()
-        proxy.fall_silent()
+        proxy.silence(requests=False)
         wait_until(lambda: proxy.resumed, "the hold to be resumed", PATIENCE_S)
         assert state(cluster, name)["holders"][0]["token"] == token
-        proxy.is_down = True
+        proxy.drop_everything()
         assert program.said() == "lost"
 
 
 @pytest.mark.long
 def test_attempts_to_resume_do_not_become_too_short_for_a_distant_router(command, cluster, name):
     with (
-        Proxy(cluster.http_url) as proxy,
+        HoldProxy(cluster.http_url) as proxy,
         Program([*command, "10", name, f"{name} last"], cluster, proxy.url) as program,
     ):
         program.token()
-        proxy.is_down = True
+        proxy.drop_everything()
         assert program.said() == "lost"
         assert proxy.dropped_resumes <= 3
 
@@ -194,14 +194,14 @@ def test_client_releases_its_lock_by_disconnecting_if_the_router_runs_an_older_v
     command, released_cluster, name, loss
 ):
     with (
-        Proxy(released_cluster.http_url) as proxy,
+        HoldProxy(released_cluster.http_url) as proxy,
         Program([*command, "120", name, f"{name} last"], released_cluster, proxy.url) as program,
     ):
         program.token()
         if loss == "break":
             break_lock(released_cluster, name)
         else:
-            proxy.cut()
+            proxy.reset()
         assert_ends(program, released_cluster, name)
 
 

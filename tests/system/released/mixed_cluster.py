@@ -17,6 +17,7 @@ import pytest
 from holdfast._transport.url import parse_url
 from holdfast.cluster.status import ClusterStatus, fetch_status
 from holdfast.protocol.layout import meta_replicas
+from tests.support.agent import AgentProcess
 from tests.support.polling import wait_until
 from tests.support.ports import free_addresses, free_ports
 
@@ -171,37 +172,27 @@ class Worker:
         assert self._process.returncode == 0
 
 
-class Agent:
+class Agent(AgentProcess):
     """An agent on a machine whose installed release can be exchanged."""
 
     def __init__(self, servers: Servers, directory: Path, tree: Path) -> None:
-        self._installed, self._log = directory / "installed", directory / "agent.log"
+        self._installed = directory / "installed"
         self._installed.symlink_to(tree)
-        self.url = f"holdfast+unix://{directory / 'agent.sock'}"
-        command = [HOLDFAST, "agent", "--listen", directory / "agent.sock"]
-        with self._log.open("w") as log:
-            environment = environment_of(self._installed) | servers.environment
-            self._process = subprocess.Popen(command, env=environment, stderr=log, text=True)
-        servers.workers.append(self._process)
-        self._starts = 0
-        self._await_start()
+        super().__init__(directory / "agent.sock", env=environment_of(self._installed) | servers.environment)
+        self.spawn()
+        servers.workers.append(self.process)
+        self.wait_until_ready()
 
-    def reload(self, tree: Path) -> None:
+    def install(self, tree: Path) -> None:
         """Install the release in ``tree``, and make the agent run it."""
         self._installed.unlink()
         self._installed.symlink_to(tree)
-        self._process.send_signal(signal.SIGHUP)
-        self._await_start()
+        self.reload()
 
-    def _await_start(self) -> None:
-        def is_over() -> bool:
-            said = self._log.read_text()
-            assert self._process.poll() is None, said
-            assert '"level": "error"' not in said, said
-            return said.count('"the agent listens"') > self._starts
-
-        wait_until(is_over, "the agent to listen", 60)
-        self._starts += 1
+    def is_ready(self) -> bool:
+        is_ready = super().is_ready()
+        assert '"level": "error"' not in self.said(), self.said()
+        return is_ready
 
 
 @pytest.fixture

@@ -59,7 +59,7 @@ def test_upgrade_rollback_and_growth_do_not_disturb_callers(tmp_path, short_path
 
     def reload_agents(installed):
         for agent in agents:
-            agent.reload(installed)
+            agent.install(installed)
             check_callers()
 
     with closing(Servers(tmp_path, before)) as servers:
