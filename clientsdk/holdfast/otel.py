@@ -187,12 +187,19 @@ class _Instruments:
                 f"holdfast.client.{name}", "s", description, explicit_bucket_boundaries_advisory=BOUNDS_S
             )
 
-        self.acquires = counter("acquires", "{acquire}", "outcome", "Acquires that have ended")
-        self.holds = counter("holds", "{hold}", "outcome", "Holds that have ended")
-        self.losses = counter("losses", "{hold}", "reason", "Locks that were lost while they were held")
-        self.retries = counter("retries", "{operation}", "reason", "Operations that were sent again")
-        self.wait = histogram("wait.duration", "How long acquires took; a sample")
-        self.hold = histogram("hold.duration", "How long locks were held; a sample")
+        self.acquires = counter(
+            "acquires",
+            "{acquire}",
+            "outcome",
+            "Acquires that have ended, by `outcome`: `ok`, `timeout`, `cancelled` or `error`",
+        )
+        self.holds = counter("holds", "{hold}", "outcome", "Holds that have ended, by `outcome`: `released` or `lost`")
+        self.losses = counter("losses", "{hold}", "reason", "Locks that were lost, by `reason`, such as `expired`")
+        self.retries = counter(
+            "retries", "{operation}", "reason", "Resends, by `reason`: `throttled`, `refused` or `unanswered`"
+        )
+        self.wait = histogram("wait.duration", "Seconds that a sample of acquires took, by `outcome`")
+        self.hold = histogram("hold.duration", "Seconds for which a sample of locks was held, by `outcome`")
         # Export this series from the start. An alert on an increase would miss the first loss in a new series.
         self.holds["lost"] = Total()
 

@@ -75,41 +75,41 @@ class Metrics:
         counter(
             "admission.operations",
             self._admission,
-            "Operations admitted, or rejected by a tenant quota or because of overload",
+            "Operations by `tenant` and `outcome`: `admitted`, `overloaded`, or over the quota `rate` or `in_flight`",
         )
-        counter("tenant.refusals", self._refusals, "Operations that routers rejected or could not complete, by reason")
+        counter("tenant.refusals", self._refusals, "Operations that routers rejected or could not finish, by `reason`")
         counter(
             "key.operations",
             self._keys,
-            "Operations by API key on this router; the kind administration counts requests",
+            "Operations by `tenant`, `key` and `kind`: `read`, `write`, `refused` or `administration` (requests)",
         )
         gauge("key.expiry_timestamp_seconds", self._key_expiries, EXPIRY_METRIC_TEXT)
-        gauge("tenant.used", self._used, "A tenant's current usage across all groups, by quota")
-        gauge("tenant.quota", self._quotas, "A tenant's limit, by quota")
+        gauge("tenant.used", self._used, "A tenant's usage in all groups, by `quota`: `held`, `waiters` or `sessions`")
+        gauge("tenant.quota", self._quotas, "A tenant's limit, by `quota`: `held`, `waiters`, `sessions` or `rate`")
         gauge(
             "node.up",
             lambda: (Observation(int(up), {"node": node}) for node, up in self._nodes().items()),
-            "Whether the router is connected directly to the node",
+            "Whether the router is connected directly to the `node`",
         )
         counter(
             "group.refused",
             self._refused,
-            "Operations that failed because of overload, a timeout or a missing leader, by error code",
+            "Operations that failed because of overload, a timeout or a missing leader, by error `code`",
         )
         gauge(
             "group.waiting",
             self._send_queues(lambda queue: queue.operations),
-            "Operations waiting to be sent to the group",
+            "Operations waiting to be sent to the group, by `kind`: `operations` (writes) or `reads`",
         )
         gauge(
             "group.in_flight",
             self._send_queues(lambda queue: queue.limit.in_flight),
-            "Operations sent to the group that have no response yet",
+            "Operations sent to the group that have no response yet, by `kind`",
         )
         gauge(
             "group.in_flight.limit",
             self._send_queues(lambda queue: queue.limit.limit),
-            "The current limit on operations in flight to the group",
+            "The current limit on operations in flight to the group, by `kind`",
         )
         gauge("group.led", self._groups(lambda one: one.leader > 0), "Whether the router knows the group's leader")
         gauge(
@@ -121,7 +121,7 @@ class Metrics:
         gauge(
             "meta.fresh",
             single(lambda: int(self._directory.is_fresh)),
-            "Whether the router has recently received a heartbeat from the meta group",
+            "Whether the router has recently received a heartbeat from the meta group; if not, it rejects new locks",
         )
         gauge("redis.shared", self._redis("shared"), "Whether the Redis for rate limits responds in time")
         counter(

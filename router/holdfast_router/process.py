@@ -232,7 +232,7 @@ class Router:
         instruments.counter(
             "traces",
             lambda: (Observation(count, {"outcome": outcome}) for outcome, count in counts.items()),
-            "Sampled requests that were traced, or skipped because of the trace rate limit",
+            "Sampled requests, by `outcome`: `recorded`, or `over_rate` if the trace rate limit dropped them",
         )
         return instruments
 

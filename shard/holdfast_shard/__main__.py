@@ -66,7 +66,8 @@ EXIT_USAGE, EXIT_DATA, EXIT_DISK, EXIT_PORT = 2, 3, 4, 5
 STATE_THE_PYTHON = (
     "An earlier release wrote it to the log, and this node cannot tell whether it was accepted. No data is lost: start"
     " every node with --replay-as-python VERSION, or set HOLDFAST_REPLAY_AS_PYTHON, where VERSION is the Python"
-    f" version under which the earlier release last ran: one of {', '.join(PYTHONS)} (docs/operations/upgrading.md)"
+    f" version under which the earlier release last ran: one of {', '.join(PYTHONS)}"
+    " (docs/operations/compatibility.md)"
 )
 
 

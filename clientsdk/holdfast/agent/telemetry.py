@@ -52,9 +52,9 @@ _COUNTERS: Final = {
     "upstream_disconnects": "Connections to routers that were lost",
 }
 _LABELLED: Final = (
-    ("grants", "source", ("local", "upstream"), "Locks granted to processes"),
-    ("cache_reads", "result", ("hit", "miss"), "Reads that were looked up in the negative cache"),
-    ("losses", "reason", ("expired", "stolen", "forced", "released"), "Locks that processes lost"),
+    ("grants", "source", ("local", "upstream"), "Locks granted to processes, by `source`: `local` or `upstream`"),
+    ("cache_reads", "result", ("hit", "miss"), "Lookups in the cache of free locks, by `result`: `hit` or `miss`"),
+    ("losses", "reason", ("expired", "stolen", "forced", "released"), "Locks that processes lost, by `reason`"),
 )
 """The counters that have an extra label.
 
@@ -71,7 +71,11 @@ class AgentMetrics:
         self._server = server
         self._keys: Mapping[str, Counter[str]] = {}
         self.instruments = Instruments(SCOPE, KEYS_MAX * len(Reason), lambda: certificates, self._look)
-        self.instruments.gauge("agent.connections", self._connections, "Open process connections and SDK tunnels")
+        self.instruments.gauge(
+            "agent.connections",
+            self._connections,
+            "Open connections, by `kind`: `process` (agent protocol) or `tunnel` (forwarded to a router)",
+        )
         for name, description in _GAUGES.items():
             self.instruments.gauge(f"agent.{name}", partial(self._by_key, name), description)
         for name, description in _COUNTERS.items():

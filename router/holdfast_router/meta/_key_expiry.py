@@ -11,7 +11,7 @@ from typing import Final
 from holdfast.protocol._key_expiry import NO_EXPIRY, KeyExpiry
 from holdfast.protocol.messages import Beat
 
-EXPIRY_METRIC_TEXT: Final = "The Unix time at which a valid API key expires"
+EXPIRY_METRIC_TEXT: Final = "Unix time at which a valid `key` of a `tenant` expires; `replaced` marks a rotated key"
 CLOCK_TOLERANCE_MS: Final = 5000
 """The deviation up to which a router relies on its own wall clock. It covers the delay of a heartbeat."""
 

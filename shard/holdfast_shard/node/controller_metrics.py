@@ -28,7 +28,8 @@ def create_controller_metrics(instruments: Instruments, controller: Controller, 
     instruments.counter(
         "leader_transfers",
         lambda: (Observation(count, {"reason": reason}) for reason, count in executor.transfers.items()),
-        "Leadership transfers that this node has started for the controller",
+        "Leadership transfers that this node has started for the controller, by `reason`: `balance`, `slow`, "
+        "`unreached`, `zone` or `membership`",
     )
     gauge("controller.active", single(lambda: int(controller.is_active)), "Whether this node runs the controller")
     gauge(
@@ -46,11 +47,11 @@ def create_controller_metrics(instruments: Instruments, controller: Controller, 
         from_view(lambda view: [Observation(view.layout.replicas)]),
         "Number of replicas that each lock group should have",
     )
-    gauge("controller.slots", from_view(_slots), "Number of slots that the group has")
-    gauge("controller.wanted_slots", from_view(_wanted_slots), "Number of slots that the group should have")
-    gauge("controller.nodes", from_view(_nodes), "Number of nodes in the cluster, by their state")
-    gauge("controller.learners", from_view(_learners), "Number of nodes that should become voters of the group")
-    gauge("controller.groups_waiting", from_view(_waiting), "Number of groups that are not as wanted, by the obstacle")
+    gauge("controller.slots", from_view(_slots), "Number of slots that the `group` has")
+    gauge("controller.wanted_slots", from_view(_wanted_slots), "Number of slots that the `group` should have")
+    gauge("controller.nodes", from_view(_nodes), "Number of nodes, by `state`: `joining`, `active` or `leaving`")
+    gauge("controller.learners", from_view(_learners), "Number of nodes that should become voters of the `group`")
+    gauge("controller.groups_waiting", from_view(_waiting), "Number of groups whose change is waiting, by `reason`")
 
 
 def _slots(view: ControllerView) -> Iterable[Observation]:

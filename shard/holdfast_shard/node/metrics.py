@@ -135,12 +135,12 @@ class NodeMetrics:
         gauge(
             "group.digest_index",
             self._at_checkpoints(lambda index, _: index),
-            "Highest applied index that is a multiple of the stride label",
+            "Highest applied index that is a multiple of the `stride` (1 to 65,536)",
         )
         gauge(
             "group.digest",
             self._at_checkpoints(lambda _, digest: int.from_bytes(digest[:DIGEST_BYTES])),
-            "First bytes of the state digest at digest_index",
+            "First 48 bits of the state digest at the digest index of the `stride`",
         )
         gauge("group.log_bytes", replicas(lambda one: one.log.size_bytes), "Size of the in-memory Raft log")
         gauge("group.snapshot_bytes", replicas(_snapshot_bytes), "Size of the newest snapshot")

@@ -99,7 +99,7 @@ async def test_connection_without_handshake_is_closed(listening: Listening) -> N
 async def test_old_connection_takes_no_new_calls_but_keeps_calls_in_flight(
     listening: Listening,
 ) -> None:
-    assert dict(server._OPTIONS)["grpc.max_connection_age_ms"] == 3_600_000, "see docs/reference/grpc.md"
+    assert dict(server._OPTIONS)["grpc.max_connection_age_ms"] == 3_600_000, "see docs/reference/limits.md"
     front = await listening(max_connection_age_ms=300)
     async with grpc.aio.insecure_channel(front.front.address) as channel:
         watch = api_over(channel).locks("Watch", pb.WatchRequest(name="a"))

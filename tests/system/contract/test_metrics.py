@@ -8,6 +8,7 @@ import httpx
 from prometheus_client.parser import text_string_to_metric_families
 
 from holdfast.cluster import LocalCluster
+from tests.support.metrics_page import undocumented_metrics
 
 from .conftest import client_of
 
@@ -17,6 +18,7 @@ async def metrics(cluster: LocalCluster) -> dict[tuple[str, frozenset[tuple[str,
         answer = await operator.get("/metrics")
     assert answer.status_code == 200, answer.text
     assert answer.headers["content-type"].startswith("text/plain")
+    assert undocumented_metrics(answer.text) == []
     families = text_string_to_metric_families(answer.text)
     return {(one.name, frozenset(one.labels.items())): one.value for family in families for one in family.samples}
 

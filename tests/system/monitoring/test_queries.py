@@ -12,10 +12,11 @@ import pytest
 
 import holdfast.sync
 from holdfast import LockTimeout
+from tests.support.metrics_page import undocumented_metrics
 from tests.support.optional import needs
 
 from .load import KEPT
-from .shipped import DOCS, dashboards, output_of, questions, rules
+from .shipped import dashboards, output_of, questions, rules
 from .watched import NODES, WatchedCluster, eventually
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(600), needs("prometheus", "promtool", "redis-server")]
@@ -133,12 +134,10 @@ def test_every_query_returns_data(cluster: WatchedCluster) -> None:
 
 
 def test_metrics_pass_promtool_and_are_all_documented(cluster: WatchedCluster) -> None:
-    documented = (DOCS / "operations" / "monitoring.md").read_text()
-    documented += re.sub(r"`(\w+)({\w+})?`", r"`holdfast_agent_\1`", (DOCS / "guide" / "agent.md").read_text())
     targets = cluster.api("targets")["activeTargets"]
     assert len(targets) == len(NODES) + 2
     for target in targets:
         page = cluster.get(target["scrapeUrl"]).raise_for_status().text
         output_of("promtool", "check", "metrics", given=page)
         assert "orders/7" not in page
-        assert [name for name in re.findall(r"# TYPE (holdfast_\w+)", page) if f"`{name}`" not in documented] == []
+        assert undocumented_metrics(page) == []

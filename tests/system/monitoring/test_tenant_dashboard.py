@@ -133,7 +133,7 @@ def test_every_panel_has_data_and_counts_two_targets_once(shop: Shop) -> None:
 
 
 def test_page_passes_promtool_and_is_documented(shop: Shop) -> None:
-    page, documented = shop.page(shop.targets[0]), (DOCS / "operations" / "monitoring.md").read_text()
+    page, documented = shop.page(shop.targets[0]), (DOCS / "reference" / "metrics.md").read_text()
     output_of("promtool", "check", "metrics", given=page)
     assert [name for name in re.findall(r"# TYPE (\w+)", page) if f"`{name}`" not in documented] == []
 

@@ -105,16 +105,18 @@ class Instruments:
         if _PROC.exists():
             self._observe_process()
         self.histogram(
-            "event_loop.late_seconds", lambda: [({}, self.loop_watch.late)], "Delay of timers on the event loop"
+            "event_loop.late_seconds",
+            lambda: [({}, self.loop_watch.late)],
+            "Delay of timers on the event loop, sampled five times per second",
         )
-        self.counter("clock.steps", single(lambda: self.loop_watch.clock_steps), "Jumps of the machine's wall clock")
+        self.counter("clock.steps", single(lambda: self.loop_watch.clock_steps), "Wall clock jumps of over 0.1 s")
         self.gauge(
             "certificate.expiry_timestamp_seconds",
             lambda: (
                 Observation(end.timestamp(), {"file": encodable(file)})
                 for file, end in certificate_ends(certificates())
             ),
-            "Earliest expiry of the certificates in force from each file, in Unix time",
+            "Earliest expiry of the certificates in force from each `file`, in Unix time",
         )
         self.gauge(
             "certificate.reload_errors",

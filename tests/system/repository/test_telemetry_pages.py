@@ -1,0 +1,23 @@
+"""The references of metrics and log messages agree with the code."""
+
+from __future__ import annotations
+
+import re
+from pathlib import Path
+
+from docs.generate import metrics
+
+ROOT = Path(__file__).parents[3]
+
+
+def test_metrics_page_is_current() -> None:
+    assert metrics.PAGE.read_text() == metrics.render(), "run python -m docs.generate.metrics"
+
+
+def test_documented_log_messages_exist() -> None:
+    files = (file for folder in ("clientsdk", "router", "shard") for file in (ROOT / folder).rglob("*.py"))
+    source = "".join(file.read_text() for file in files)
+    tables = (ROOT / "docs" / "reference" / "logs.md").read_text().partition("\n## ")[2]
+    events = re.findall(r"`(.+?)`", "".join(re.findall(r"^\| (`.+?) \|", tables, re.MULTILINE)))
+    assert events
+    assert [event for event in events if any(part not in source for part in event.split("…"))] == []
