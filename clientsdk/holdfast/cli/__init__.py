@@ -1,4 +1,4 @@
-"""The ``holdfast`` command, with one module per group of subcommands. ``docs/guide/cli.md`` lists the exit codes."""
+"""The ``holdfast`` command, with one module per group of subcommands. ``docs/reference/cli.md`` describes them."""
 
 from __future__ import annotations
 

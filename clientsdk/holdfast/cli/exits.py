@@ -1,4 +1,4 @@
-"""The exit codes that ``docs/guide/cli.md`` documents, and the exception that aborts a command."""
+"""The exit codes that ``docs/reference/cli.md`` documents, and the exception that aborts a command."""
 
 from __future__ import annotations
 

@@ -7,7 +7,6 @@
 | ``matrix`` | which combinations run, and why the others cannot apply |
 | ``checks`` | the rules by which the holders' reports are judged |
 | ``stage``, ``holder``, ``proxy`` | the processes and connections of a scenario |
-| ``page`` | the table in ``docs/guide/guarantees.md`` |
 
 Run one combination with ``pytest tests/system/holders -k 'steal-threads_agent]'``. A failure shows the timeline of its
 case.

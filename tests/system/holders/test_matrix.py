@@ -1,4 +1,4 @@
-"""The table in ``docs/guide/guarantees.md`` and the list of exemptions match what the suite runs."""
+"""The suite checks every guarantee in ``docs/guide/guarantees.md``, and its exemptions are valid."""
 
 from __future__ import annotations
 
@@ -6,19 +6,28 @@ import re
 
 import pytest
 
-from .matrix import EXEMPTIONS
-from .page import GUARANTEES, scenario_counts, table
+from .matrix import EXEMPTIONS, combinations
 from .scenarios import SCENARIOS
-from .ways import CLIENTS, ROOT, WAYS
+from .ways import CLIENTS, ROOT, WAYS, Trait
 
 PAGE = ROOT / "docs" / "guide" / "guarantees.md"
+GUARANTEES = ("one holder", "tokens", "durable", "once", "order", "errors", "losses", "kept")
 
 
-def test_guarantees_page_contains_generated_table() -> None:
-    assert f"\n\n{table()}\n" in PAGE.read_text(), "replace it with the output of: python -m tests.system.holders.page"
+def scenario_counts() -> dict[str, list[int]]:
+    """Return for each row how many scenarios check each guarantee in all of the row's variants."""
+    runs = combinations()
+    counts = {}
+    for row in dict.fromkeys(way.row for way in WAYS):
+        shared = set.intersection(*({s for s, played in runs if played is way} for way in WAYS if way.row == row))
+        numbers = range(1, len(GUARANTEES) + 1)
+        counts[row] = [sum(number in scenario.guarantees for scenario in shared) for number in numbers]
+        if any(way.has(Trait.HANG_UP) for way in WAYS if way.row == row):
+            counts[row][GUARANTEES.index("kept")] = 0  # The guarantee excludes this mode.
+    return counts
 
 
-def test_table_has_a_column_for_each_guarantee() -> None:
+def test_suite_knows_each_documented_guarantee() -> None:
     numbered = re.findall(r"^\d+\. \*\*", PAGE.read_text().partition("\n## ")[0], re.MULTILINE)
     assert len(numbered) == len(GUARANTEES)
 

@@ -58,7 +58,7 @@ class Arguments:
 class Way:
     id: str
     row: str
-    """The row in the table of ``docs/guide/guarantees.md``. Variants share a row."""
+    """The name under which ``test_matrix`` counts scenarios. Variants share a row."""
     command: Callable[[Arguments], list[str]]
     signals: tuple[str, ...]
     """Everything that must report a loss to the program."""

@@ -1,4 +1,4 @@
-"""The output and exit codes of the commands, run as a user runs them (``docs/guide/cli.md``)."""
+"""The output and exit codes of the commands, run as a user runs them (``docs/reference/cli.md``)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Hold a lock with redis-py's ``Lock``, following the advice for Redis clients in ``docs/guide/guarantees.md``."""
+"""Hold a lock with redis-py's ``Lock``, following the advice for Redis clients in ``docs/reference/guarantees.md``."""
 
 from __future__ import annotations
 
