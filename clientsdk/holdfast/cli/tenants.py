@@ -209,7 +209,11 @@ def rotate(
         typer.Option(metavar="DURATION", help="Lifetime of the new key. Defaults to the old key's original lifetime."),
     ] = None,
 ) -> int:
-    """Replace a key with a new one of the same name, role and prefix. Without --overlap, the old key ends at once."""
+    """Replace a key with a new one of the same name, role and prefix. Without --overlap, the old key ends at once.
+
+    The new key cannot outlive the key that runs this command, if both belong to one tenant. A key that rotates itself
+    therefore keeps its expiry date. To get a later one, use an admin key that does not expire.
+    """
     overlap_s = seconds(overlap, "--overlap")
     lifetime_s = None if expires is None else seconds(expires, "--expires")
     made = ask(lambda admin: admin.rotate_key(key_id, overlap=overlap_s, expires=lifetime_s))
