@@ -96,3 +96,15 @@ async def test_lazy_client_starts_no_thread_until_it_is_used(run):
         "forking.set()",
         "while not client.connected: time.sleep(0.001)",
     )
+
+
+@pytest.mark.parametrize("function", ["socket.getaddrinfo", "ssl.SSLSocket.do_handshake"])
+async def test_fork_waits_for_the_threads_of_fetch_status(run, function):
+    await run(
+        "from holdfast._transport.url import parse_url",
+        "from holdfast.cluster.status import fetch_status",
+        f"{function} = slow({function})",
+        "threading.Thread(target=fetch_status, args=[parse_url(url), key], daemon=True).start()",
+        "entered.wait()",
+        "fork(lambda: not mutex.locked())",
+    )

@@ -15,6 +15,7 @@ from holdfast._transport.api_keys import source_of
 from holdfast._transport.diagnosis import why_not_connected, why_not_greeted
 from holdfast._transport.dialing import STAGGER_S_MAX
 from holdfast._transport.url import Address
+from holdfast._util.fork import delaying_forks
 from holdfast.protocol.errors import BadMessage, Unavailable
 from holdfast.protocol.frames import UNREADABLE, encode
 from holdfast.protocol.limits import PROTOCOL_VERSION
@@ -74,9 +75,10 @@ def _fetch(host: str, port: int, api_key: str, timeout_s: float, tls: Trust | No
     deadline = time.monotonic() + timeout_s
     try:
         with contextlib.ExitStack() as stack:
-            stream: socket.socket = stack.enter_context(open_socket(host, port, timeout_s))
-            if tls is not None and port:
-                stream = stack.enter_context(tls.context.wrap_socket(stream, server_hostname=host))
+            with delaying_forks(f"a connection attempt to {host}:{port}"):
+                stream: socket.socket = stack.enter_context(open_socket(host, port, timeout_s))
+                if tls is not None and port:
+                    stream = stack.enter_context(tls.context.wrap_socket(stream, server_hostname=host))
             hello = encode(Hello(PROTOCOL_VERSION, Role.CLIENT, source_of(api_key).candidates()[0]))
             try:
                 stream.sendall(pack(Msg.HELLO, 0, 0, hello) + pack(Msg.STATUS, 0, 1, b""))
