@@ -8,7 +8,7 @@ from typing import Any, TypeAlias
 
 from holdfast.errors import InvalidArgument
 
-Values: TypeAlias = tuple[str | int, ...] | None
+Values: TypeAlias = tuple[str, int] | None
 Statement: TypeAlias = tuple[str, Values]
 Steps: TypeAlias = Generator[Any, None, None]
 """An operation for both threads and asyncio. It yields the result of each driver call, which may be awaitable."""
@@ -216,4 +216,4 @@ def _is_around_test(atomic_block: Any) -> bool:
 
 
 def _numbered(statement: str, values: Values) -> str:
-    return statement % tuple(f"${at + 1}" for at in range(len(values))) if values else statement
+    return statement % ("$1", "$2") if values else statement

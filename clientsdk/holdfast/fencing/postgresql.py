@@ -20,10 +20,9 @@ from collections.abc import Awaitable, Callable, Coroutine, Iterator
 from contextlib import contextmanager, suppress
 from typing import Any, Final, Protocol, overload
 
-from holdfast._util.store_usage import usage
 from holdfast.errors import InvalidArgument
 from holdfast.fencing import TokenTooOld, check_token
-from holdfast.fencing._postgresql_drivers import Driver, Statement, Steps, run
+from holdfast.fencing._postgresql_drivers import Driver, Steps, run
 from holdfast.fencing._postgresql_script import install_script
 
 __all__ = ["commit_token", "create", "fence"]
@@ -32,7 +31,6 @@ _UNDEFINED_FUNCTION: Final = "42883"
 _UNDEFINED_TABLE: Final = "42P01"
 
 _FENCE: Final = "SELECT holdfast_fence(%s, %s)"
-_LOWER: Final = "UPDATE holdfast_fences SET token = %s WHERE resource = %s AND token = %s"
 
 # A role that may not upgrade the functions of release 0.4.0 goes on using them. They need the row of the resource ''.
 _CREATE: Final = """\
@@ -92,8 +90,7 @@ def commit_token(connection: Any, resource: str, token: int) -> Coroutine[Any, A
         driver.begin()
         try:
             with _translated_errors():
-                for statement in _checks(resource, token):
-                    yield driver.execute(*statement)
+                yield driver.execute(_FENCE, (resource, token))
         except BaseException:
             with suppress(Exception):  # the connection may be lost, and the first error says more
                 yield driver.rollback()
@@ -140,16 +137,12 @@ def fence(connection: Any, resource: str, token: int) -> Coroutine[Any, Any, Non
             raise InvalidArgument(
                 "begin a transaction first: a fence lasts until its transaction ends. To read, call commit_token"
             )
-        *before, check = _checks(resource, token)
+        check = (_FENCE, (resource, token))
         with _translated_errors():
             if driver.is_idle():
                 # The library keeps its transaction, with the same isolation level. The commit unlocks the resource.
-                yield from driver.execute_all(*before, check, ("COMMIT AND CHAIN", None), check)
-                if usage.has_only_test_tokens:
-                    usage.committed[resource] = token
+                yield from driver.execute_all(check, ("COMMIT AND CHAIN", None), check)
             else:
-                for statement in before:
-                    yield driver.execute(*statement)
                 yield driver.execute(*check)
 
     return run(connection, steps)
@@ -181,20 +174,6 @@ def create(connection: Any, *, schema: str | None = None) -> Coroutine[Any, Any,
         yield driver.execute(_CREATE.replace("SCRIPT", script) if schema is None else script)
 
     return run(connection, steps)
-
-
-def _checks(resource: str, token: int) -> list[Statement]:
-    """Return the statements that check a token.
-
-    Under the test kit, they first undo a commit of :func:`fence` that an earlier test could not roll back. The tokens
-    of two tests' tenants are unrelated.
-    """
-    check = (_FENCE, (resource, token))
-    left_over = usage.left_over.get(resource, 0) if usage.has_only_test_tokens else 0
-    if token < left_over:
-        return [(_LOWER, (token, resource, left_over)), check]
-    usage.left_over.pop(resource, None)
-    return [check]
 
 
 @contextmanager

@@ -25,7 +25,6 @@ from holdfast._transport.confinement import NO_KEY, NOWHERE, Confinement
 from holdfast._transport.discovery import clusters_here
 from holdfast._transport.origins import Origin, Way, all_origins, confined, way_within
 from holdfast._transport.url import KEY, parse_url
-from holdfast._util.store_usage import usage
 from holdfast.errors import InvalidArgument
 
 from ._restart import LinkMaker, Restarter, real_links
@@ -92,8 +91,6 @@ class Isolation:
             undo.callback(self._move_clients)
             with self._changing():
                 self._scopes[scope] = os.environ.get(KEY)
-                if len(self._scopes) == 1:
-                    usage.is_in_test, usage.left_over = True, dict(usage.committed)
                 undo.callback(self._leave, scope, restore := ExitStack())
                 restore.enter_context(variables(environment))
             self._move_clients()
@@ -102,7 +99,6 @@ class Isolation:
     def _leave(self, scope: Scope, restore: ExitStack) -> None:
         with self._changing(), restore:
             del self._scopes[scope]
-            usage.is_in_test = bool(self._scopes)
 
     @property
     def seal(self) -> tuple[bool, bool]:

@@ -20,7 +20,6 @@ from holdfast._transport.blocking import BlockingLink
 from holdfast._transport.confinement import NO_KEY, NOWHERE
 from holdfast._transport.origins import Origin, Way
 from holdfast._transport.reporting import add_reporter
-from holdfast._util.store_usage import usage
 from holdfast.errors import HoldfastError
 
 from ._parking import ParkedTaskClient, ParkedThreadClient, renews_locks
@@ -91,7 +90,6 @@ class Restarter:
         elif clients := self._parts(Client):
             self._parked = ParkedTaskClient(clients[0], self._current_link())
         self._parked_links = links
-        usage.real_links.update(links)
 
     def restart(
         self, make: LinkMaker | None, *, is_guarded: bool = False, connects: bool = False, is_sealed: bool = False

@@ -7,7 +7,6 @@ from collections.abc import Callable, Iterator
 from contextlib import suppress
 from urllib.parse import urlsplit
 
-import asyncpg
 import psycopg
 import pytest
 import sqlalchemy
@@ -16,9 +15,8 @@ from sqlalchemy.orm import Session
 
 import holdfast
 import holdfast.sync
-from holdfast.cluster import LocalCluster, Shape
 from holdfast.fencing import TokenTooOld, postgresql
-from holdfast.testing import SyncSimulation, fresh_tenant, local_cluster
+from holdfast.testing import SyncSimulation
 from tests.sdk.fencing.cutting_proxy import CuttingProxy, every_cut
 from tests.sdk.fencing.postgresql_clients import CLIENTS, django_connection, each_client
 from tests.support.postgresql_server import needs_postgresql
@@ -239,12 +237,10 @@ def test_cut_connection_leaves_old_or_new_content(library, url, control):
     assert outcomes == {((0, 0), False), ((1, 1), False), ((1, 1), True)}
 
 
-@pytest.mark.long
-def test_tests_that_roll_back_are_not_fenced_by_the_tokens_of_earlier_simulations_and_tenants(url, control):
-    with local_cluster() as cluster, psycopg.connect(url) as store:
-        scopes = [SyncSimulation(), SyncSimulation(), fresh_tenant(cluster), fresh_tenant(cluster), SyncSimulation()]
-        for scope in scopes:
-            with scope, holdfast.sync.connect() as client:
+def test_tests_that_roll_back_are_not_fenced_by_the_tokens_of_earlier_simulations(url, control):
+    with psycopg.connect(url) as store:
+        for _ in range(3):
+            with SyncSimulation(), holdfast.sync.connect() as client:
                 for _ in range(3):
                     with client.lock("total") as lock:
                         postgresql.fence(store, "total", token := lock.token)
@@ -255,32 +251,12 @@ def test_tests_that_roll_back_are_not_fenced_by_the_tokens_of_earlier_simulation
                     store.rollback()
 
 
-async def test_token_of_an_earlier_test_is_undone_inside_an_asyncpg_transaction_but_only_under_the_kit(url):
+def test_kit_never_lowers_a_stored_token(url, control):
     with psycopg.connect(url) as store:
         with SyncSimulation():
             postgresql.fence(store, "total", 900)
-        store.rollback()
-        with pytest.raises(TokenTooOld):
-            postgresql.fence(store, "total", 5)
-    connection = await asyncpg.connect(url)
-    try:
-        with SyncSimulation():
-            async with connection.transaction():
-                await postgresql.fence(connection, "total", 5)
-    finally:
-        await connection.close()
-
-
-@pytest.mark.long
-def test_kit_never_undoes_the_token_of_a_real_holder(url):
-    with (
-        LocalCluster(shape=Shape(1, 1, 1)) as cluster,
-        holdfast.sync.connect(cluster.url, cluster.api_key) as client,
-        client.lock("real") as lock,
-        psycopg.connect(url) as store,
-    ):
-        with SyncSimulation():
-            postgresql.fence(store, "real", lock.token)
-            store.commit()
-        with SyncSimulation(), pytest.raises(TokenTooOld):
-            postgresql.fence(store, "real", lock.token - 1)
+        for check in (postgresql.fence, postgresql.commit_token):
+            store.rollback()
+            with SyncSimulation(), pytest.raises(TokenTooOld):
+                check(store, "total", 5)
+    assert committed_token(control) == 900
