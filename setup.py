@@ -17,26 +17,25 @@ from setuptools import Extension, setup
 COMPILED = {
     # core/call is not compiled, because interpreted classes of the router and the agent inherit from it.
     "clientsdk/holdfast": """
-        core/channel core/client core/clocks core/delegated core/lease core/lock core/refusals core/runtime core/session
-        core/batch core/claim core/confirmations core/grant core/read_channel core/watch _util/sampling protocol/names
-        agent/connection agent/core agent/gathering agent/idle agent/key_client agent/locks agent/quiet protocol/stream
-        protocol/_distance
+        _util/sampling agent/connection agent/core agent/gathering agent/idle agent/key_client agent/locks
+        agent/quiet core/batch core/channel core/claim core/client core/clocks core/confirmations core/delegated
+        core/grant core/lease core/lock core/read_channel core/refusals core/runtime core/session core/watch
+        protocol/_distance protocol/names protocol/stream
     """,
     "shard/holdfast_shard": """
-        node/engine_loop node/listener node/peers node/requests node/service
-        raft/append_file raft/bulk_window raft/elections raft/host raft/journal raft/links raft/log raft/member
-        raft/replica raft/replication raft/segments raft/settings
-        machine/base machine/lock_machine machine/meta
-        machine/account machine/acquire machine/backlog machine/claims machine/client_table machine/dispatch
-        machine/expiry machine/lease_table machine/leases machine/lock_table machine/name_index machine/release
-        machine/responses machine/row_table machine/rows machine/sorted_keys machine/timers machine/tree
-        machine/keys machine/work
+        machine/base machine/handlers/acquire machine/handlers/backlog machine/handlers/claims
+        machine/handlers/dispatch machine/handlers/expiry machine/handlers/leases machine/handlers/redis_keys
+        machine/handlers/release machine/handlers/responses machine/lock_machine machine/meta machine/table/account
+        machine/table/client_table machine/table/lease_table machine/table/lock_table machine/table/name_index
+        machine/table/row_table machine/table/rows machine/table/sorted_keys machine/table/timers machine/table/tree
+        machine/table/work node/cluster/peers node/engine_loop node/listener node/serving/requests
+        node/serving/service raft/append_file raft/bulk_window raft/elections raft/host raft/journal raft/links
+        raft/log raft/member raft/replica raft/replication raft/segments raft/settings
     """,
     "router/holdfast_router": """
-        admission/limiter admission/priority
-        dispatch/group dispatch/groups dispatch/pacing dispatch/queues dispatch/records
-        resp/arguments resp/commands resp/lua resp/lua_library resp/lua_parser resp/lua_values resp/names resp/protocol
-        resp/scripts sdk/connection sdk/requests
+        admission/limiter admission/priority dispatch/group dispatch/groups dispatch/pacing dispatch/queues
+        dispatch/records resp/arguments resp/commands resp/lua resp/lua_library resp/lua_parser resp/lua_values
+        resp/names resp/protocol resp/scripts sdk/connection sdk/requests
     """,
 }
 """The modules to compile, by package. They were chosen by profiling (docs/reference/benchmarks.md)."""

@@ -16,8 +16,20 @@ from ._client.reprs import client_repr
 from ._transport.admin import AdminTransport
 from ._transport.url import key_of, parse_url, warn_of_unknown_variables
 from ._util.arguments import Seconds, admin_timeout_s_of, join_ttl_ms_of, key_lifetime_ms_of, overlap_ms_of, pause_ms_of
-from .protocol import administration
-from .protocol.administration import (
+from .protocol.admin import requests as administration
+from .protocol.admin.cluster import (
+    ClusterInfo,
+    CreateJoinToken,
+    GroupInfo,
+    JoinTokenInfo,
+    JoinTokenMade,
+    NodeInfo,
+    SetCluster,
+    ShowCluster,
+    Waiting,
+    WantedInfo,
+)
+from .protocol.admin.requests import (
     AddressUse,
     ClusterHealth,
     ClusterLevel,
@@ -42,18 +54,6 @@ from .protocol.administration import (
     WaiterDetail,
 )
 from .protocol.changes import DeleteTenant, RemoveNode, ResumeTenant, RevokeJoinToken, RevokeKey, SuspendTenant
-from .protocol.cluster import (
-    ClusterInfo,
-    CreateJoinToken,
-    GroupInfo,
-    JoinTokenInfo,
-    JoinTokenMade,
-    NodeInfo,
-    SetCluster,
-    ShowCluster,
-    Waiting,
-    WantedInfo,
-)
 from .protocol.deadlocks import DeadlockInfo, DeadlockWaiter
 from .protocol.errors import InvalidArgument, OutcomeUnknown, Unavailable
 from .protocol.limits import JOIN_TTL_MS_DEFAULT

@@ -17,7 +17,7 @@ from holdfast import otel
 from holdfast.agent.telemetry import AgentMetrics
 from holdfast.servers.telemetry.metrics import Instruments
 from holdfast_router.process import Router
-from holdfast_shard.node.metrics import NodeMetrics
+from holdfast_shard.node.telemetry.metrics import NodeMetrics
 
 PAGE = Path(__file__).parents[1] / "reference" / "metrics.md"
 

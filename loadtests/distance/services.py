@@ -12,8 +12,8 @@ from typing import Final, Protocol
 import holdfast
 import holdfast.admin
 from holdfast.locust._http import HttpClient
-from holdfast.protocol.addresses import split_address
 from holdfast.protocol.errors import Conflict
+from holdfast.protocol.text.addresses import split_address
 from loadtests.compare.clients import module_of
 from loadtests.compare.http_cost import AcquireAndRelease
 from loadtests.compare.peers.etcd import TRANSACTION, Etcd

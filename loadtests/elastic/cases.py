@@ -9,7 +9,7 @@ from itertools import cycle, zip_longest
 from typing import Any, Literal, NamedTuple
 
 from holdfast.cluster import Shape
-from holdfast.protocol.cluster import ClusterInfo
+from holdfast.protocol.admin.cluster import ClusterInfo
 from holdfast_shard.machine import META_GROUP
 
 from .stage import TIMEOUT_S, Stage

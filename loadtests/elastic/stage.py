@@ -14,7 +14,7 @@ from typing import Any
 
 from holdfast.admin import Admin
 from holdfast.cluster import LocalCluster
-from holdfast.protocol.cluster import ClusterInfo
+from holdfast.protocol.admin.cluster import ClusterInfo
 
 PAUSING_NODE = Path(__file__).parents[1] / "harness" / "pausing_node.py"
 TIMEOUT_S = 120.0

@@ -115,7 +115,7 @@ def _filled(count: int, per_session: int) -> int:
 def main() -> None:
     shape, count = sys.argv[1:]
     per_lock = _filled(int(count), PER_SESSION if shape == "session" else 0)
-    print(msgspec.json.encode((per_lock, is_extension("holdfast_shard.machine.lock_table"))).decode())
+    print(msgspec.json.encode((per_lock, is_extension("holdfast_shard.machine.table.lock_table"))).decode())
 
 
 if __name__ == "__main__":

@@ -13,9 +13,9 @@ from dataclasses import dataclass
 
 import uvloop
 
-from holdfast.protocol.addresses import split_address
 from holdfast.protocol.redact import without_secrets
-from holdfast.protocol.tls import Certificates, TlsFiles, TlsUnusable
+from holdfast.protocol.security.tls import Certificates, TlsFiles, TlsUnusable
+from holdfast.protocol.text.addresses import split_address
 from holdfast.servers._systemd import report_start
 from holdfast.servers.connections import ConnectionLimit
 from holdfast.servers.expiry import warn_of_expiry

@@ -15,12 +15,12 @@ from typing import TYPE_CHECKING
 from opentelemetry.metrics import Observation
 
 from holdfast._util.extensions import is_extension
-from holdfast.protocol.addresses import join_address
 from holdfast.protocol.frames import decode_events, encode
 from holdfast.protocol.limits import META_SILENCE_S, TRACES_PER_SECOND
 from holdfast.protocol.messages import Beat, GroupRole, MetaDelta, MetaRecord, Msg, SlotTable, owners_of
-from holdfast.protocol.signing import signing_key
-from holdfast.protocol.tls import Certificates, TlsFiles, watch_certificates
+from holdfast.protocol.security.signing import signing_key
+from holdfast.protocol.security.tls import Certificates, TlsFiles, watch_certificates
+from holdfast.protocol.text.addresses import join_address
 from holdfast.servers.connections import Acceptor, ConnectionLimit
 from holdfast.servers.expiry import certificate_status
 from holdfast.servers.formation import FormationFile

@@ -9,7 +9,7 @@ from typing import Any, Final, NamedTuple
 
 import msgspec
 
-from holdfast.protocol.administration import ClusterHealth, ServerHealth
+from holdfast.protocol.admin.requests import ClusterHealth, ServerHealth
 from holdfast.protocol.frames import encode
 from holdfast.protocol.messages import Msg
 from holdfast.protocol.relay import RouterRecord, RouterState

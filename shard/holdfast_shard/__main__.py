@@ -15,13 +15,13 @@ from pathlib import Path
 
 import uvloop
 
-from holdfast.protocol.addresses import split_address
-from holdfast.protocol.characters import PYTHONS
 from holdfast.protocol.errors import InvalidArgument
-from holdfast.protocol.join_tokens import JoinToken, parse_join_token
 from holdfast.protocol.redact import without_secrets
-from holdfast.protocol.tls import Certificates, TlsFiles, TlsUnusable
-from holdfast.protocol.typed import file_text
+from holdfast.protocol.security.join_tokens import JoinToken, parse_join_token
+from holdfast.protocol.security.tls import Certificates, TlsFiles, TlsUnusable
+from holdfast.protocol.text.addresses import split_address
+from holdfast.protocol.text.characters import PYTHONS
+from holdfast.protocol.text.values import file_text
 from holdfast.servers._systemd import report_start
 from holdfast.servers.connections import Acceptor
 from holdfast.servers.expiry import warn_of_expiry
@@ -49,11 +49,11 @@ from .formation import (
     write_formation,
 )
 from .machine import NewerRelease
-from .machine.text_rules import PythonUnknown
+from .machine.meta_state.text_rules import PythonUnknown
+from .node.cluster.joining import JoinRefused, JoinSettings, join
 from .node.environment import NodeEnvironment
-from .node.joining import JoinRefused, JoinSettings, join
 from .node.process import CONFIG, Node, listening_line
-from .node.readiness import ReadyPort
+from .node.telemetry.readiness import ReadyPort
 from .raft import LogDamaged
 from .raft.disk import DirectoryInUse, Disk, DiskError, DiskFull
 from .raft.journal import JournalDamaged, JournalFailed

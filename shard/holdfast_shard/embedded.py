@@ -21,11 +21,11 @@ from holdfast.protocol.levels import stamp_of
 from holdfast.protocol.limits import PROTOCOL_VERSION, SLOTS
 from holdfast.protocol.messages import GroupRole, Msg, SlotTable, Welcome, decode_request, decode_watch
 from holdfast.protocol.names import slot_of
-from holdfast.protocol.signing import signing_key
+from holdfast.protocol.security.signing import signing_key
 from holdfast.protocol.tenants import PLANS, KeyRole
 
 from .machine import Control, EntryResult, Genesis, LockMachine, ReadBudget, build_entry
-from .node.watches import Watches
+from .node.serving.watches import Watches
 
 CLUSTER: Final = "embedded"
 TENANT: Final = 1

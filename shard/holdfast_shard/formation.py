@@ -21,19 +21,19 @@ from typing import TYPE_CHECKING, NamedTuple
 import msgspec
 from uhashring import HashRing
 
-from holdfast.protocol.addresses import split_address
 from holdfast.protocol.frames import UNREADABLE
-from holdfast.protocol.keys import DIGEST_BYTES, SALT_BYTES, new_key
 from holdfast.protocol.layout import REPLICA_COUNTS, meta_replicas
 from holdfast.protocol.levels import NEWEST, OLDEST
 from holdfast.protocol.limits import SLOTS
 from holdfast.protocol.messages import GroupRecord, MetaRecord, NodeRecord, SlotTable
+from holdfast.protocol.security.api_keys import DIGEST_BYTES, SALT_BYTES, new_key
 from holdfast.protocol.tenants import OPERATOR, PLANS, ApiKey, KeyRole, Tenant, TenantState
-from holdfast.protocol.typed import file_text
+from holdfast.protocol.text.addresses import split_address
+from holdfast.protocol.text.values import file_text
 from holdfast.servers.formation import FormationError, FormationFile, check_unlike, decode_formation, unreadable
 
 from .machine import META_GROUP, Genesis
-from .machine.quota_shares import first_shares
+from .machine.meta_state.quota_shares import first_shares
 from .raft.disk import Disk, DiskError, DiskFull, RealDisk
 from .raft.snapshots import groups_with_snapshots
 

@@ -32,7 +32,7 @@ from .formation import (
     open_directory,
     renew_formation,
 )
-from .node.members import MEMBERS_FILE, read_members, write_members
+from .node.cluster.members import MEMBERS_FILE, read_members, write_members
 from .raft.disk import Disk
 from .raft.journal import Journal
 

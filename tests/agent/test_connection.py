@@ -9,7 +9,7 @@ from unittest.mock import Mock
 import pytest
 import uvloop
 
-from holdfast._transport.agent_socket import AgentConnection
+from holdfast._transport.agent.blocking import AgentConnection
 from holdfast.agent.callers import Caller
 from holdfast.agent.connection import ProcessConnection
 from holdfast.protocol.agent import AgentMsg, Lost

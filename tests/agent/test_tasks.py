@@ -16,7 +16,8 @@ import pytest
 import holdfast
 import holdfast.sync
 from holdfast._client import base_lock
-from holdfast._transport import agent_stream, agent_tasks
+from holdfast._transport.agent import aio as agent_tasks
+from holdfast._transport.agent import stream as agent_stream
 from holdfast.core.agent import AgentCore
 from holdfast.errors import AlreadyHeld, ClientClosed, InvalidArgument, LockLost, LockTimeout, Unavailable
 from holdfast.protocol.frames import Reason

@@ -109,7 +109,7 @@ def test_get_falls_back_to_router_if_agent_does_not_support_it(
 ) -> None:
     unknown = max(AgentMsg) + 1
     monkeypatch.setattr(
-        "holdfast._transport.agent_socket.pack",
+        "holdfast._transport.agent.blocking.pack",
         lambda kind, *rest: pack(unknown if kind == AgentMsg.GET else kind, *rest),
     )
     assert not client.get("cached/2", cache=True).held
@@ -277,7 +277,7 @@ def test_waiter_keeps_its_place_while_agent_is_paused(
     with holdfast.sync.connect(url_of(agent), agent.key) as client:
         with operator.lock("jobs/26"):
             assert client.try_lock("jobs/26") is None  # Connect first, because a handshake has no extra patience.
-            monkeypatch.setattr("holdfast._transport.agent_socket.SILENCE_S", 0.1)
+            monkeypatch.setattr("holdfast._transport.agent.blocking.SILENCE_S", 0.1)
             thread = threading.Thread(target=lambda: take(client))
             thread.start()
             wait_until(lambda: operator.get("jobs/26").waiters == 1, "the thread to wait")

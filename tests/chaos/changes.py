@@ -10,7 +10,7 @@ from typing import Final, TypeVar
 
 from holdfast.admin import Admin, connect
 from holdfast.errors import HoldfastError
-from holdfast.protocol.cluster import ClusterInfo
+from holdfast.protocol.admin.cluster import ClusterInfo
 
 from .cluster import NODES
 from .disk_faults import EXIT_DATA

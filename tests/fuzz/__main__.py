@@ -19,7 +19,7 @@ ROOT = Path(__file__).parents[2]
 SOURCES = {"holdfast": "clientsdk", "holdfast_shard": "shard", "holdfast_router": "router"}
 READERS = (
     "holdfast.protocol", "holdfast_shard.machine", "holdfast_shard.raft.messages", "holdfast_shard.raft.recovery",
-    "holdfast_shard.raft.segments", "holdfast_shard.raft.snapshots", "holdfast_shard.node.service",
+    "holdfast_shard.raft.segments", "holdfast_shard.raft.snapshots", "holdfast_shard.node.serving.service",
     "holdfast_router.grpc.admin_translation", "holdfast_router.grpc.translation", "holdfast_router.http.request",
     "holdfast_router.operations.signed_text", "holdfast_router.resp", "holdfast_shard.backup",
 )  # fmt: skip

@@ -9,19 +9,20 @@ from typing import Final
 import msgspec
 from google.protobuf.duration_pb2 import Duration
 
-from holdfast.protocol import administration, agent, changes, messages
+from holdfast.protocol import agent, changes, messages
+from holdfast.protocol.admin import requests as administration
 from holdfast.protocol.frames import Answers, Event, Kind, LockView, MarkKind, Mode, OperationBatch, Options, encode
-from holdfast.protocol.join_tokens import JoinToken
-from holdfast.protocol.keys import SECRET_CHARS
-from holdfast.protocol.lockid import LockID
+from holdfast.protocol.security.api_keys import SECRET_CHARS
+from holdfast.protocol.security.join_tokens import JoinToken
+from holdfast.protocol.security.lockid import LockID
 from holdfast.v1 import admin_pb2 as apb
 from holdfast.v1 import locks_pb2 as pb
 from holdfast_router.operations.signed_text import SESSION, Cursor, SessionKey
 from holdfast_router.resp.commands import COMMANDS
 from holdfast_shard.formation import new_formation
 from holdfast_shard.machine import LockMachine, MetaMachine, build_entry
-from holdfast_shard.machine.joins import Join
-from holdfast_shard.machine.layout import Arrangement, Committed, Wanted
+from holdfast_shard.machine.meta_state.joins import Join
+from holdfast_shard.machine.meta_state.layout import Arrangement, Committed, Wanted
 from holdfast_shard.machine.move_records import (
     EndOldClaims,
     ExportSlots,

@@ -15,19 +15,20 @@ from typing import Any, Final, get_args
 
 import msgspec
 
-from holdfast.protocol import administration, changes, frames, layout, messages
+from holdfast.protocol import changes, frames, layout, messages
+from holdfast.protocol.admin import requests as administration
 from holdfast.protocol.errors import BadMessage, InvalidArgument, InvalidLockID, TooLarge
 from holdfast.protocol.frames import UNREADABLE, QuotaShare, encode
-from holdfast.protocol.join_tokens import parse_join_token
 from holdfast.protocol.limits import MESSAGE_BYTES_MAX
-from holdfast.protocol.lockid import PREFIX, LockID, parse_lock_id
-from holdfast.protocol.signing import signed
+from holdfast.protocol.security.join_tokens import parse_join_token
+from holdfast.protocol.security.lockid import PREFIX, LockID, parse_lock_id
+from holdfast.protocol.security.signing import signed
 from holdfast.protocol.stream import Splitter, pack
 from holdfast.servers.formation import FormationError, FormationFile, decode_formation
 from holdfast_shard.formation import Formation
 from holdfast_shard.machine import Genesis, LockMachine, MetaMachine, NewerRelease, build_entry
 from holdfast_shard.machine.base import parse_entry
-from holdfast_shard.node.service import read_group_request
+from holdfast_shard.node.serving.service import read_group_request
 from holdfast_shard.raft import messages as peers
 from holdfast_shard.raft.disk import DiskError
 from holdfast_shard.raft.recovery import JournalDamaged, Recovery

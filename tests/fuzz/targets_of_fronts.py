@@ -10,7 +10,7 @@ from google.protobuf.message import DecodeError, Message
 
 from holdfast.errors import HoldfastError, InvalidArgument
 from holdfast.protocol.frames import encode
-from holdfast.protocol.signing import signed
+from holdfast.protocol.security.signing import signed
 from holdfast.v1 import admin_pb2 as apb
 from holdfast.v1 import locks_pb2 as pb
 from holdfast.v1 import sessions_pb2 as spb

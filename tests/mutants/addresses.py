@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from holdfast_shard.node import peers
-from holdfast_shard.node.members import Members
+from holdfast_shard.node.cluster import peers
+from holdfast_shard.node.cluster.members import Members
 
 from .mutant import Mutant, Promise, Selection, patch
 

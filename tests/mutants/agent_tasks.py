@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from holdfast._transport import agent_socket, agent_stream
-from holdfast._transport.agent_tasks import TaskHold
+from holdfast._transport.agent import blocking as agent_socket
+from holdfast._transport.agent import stream as agent_stream
+from holdfast._transport.agent.aio import TaskHold
 
 from .mutant import Mutant, Promise, Selection, patch
 

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from holdfast_shard.machine import snapshot_writer
-from holdfast_shard.machine.expiry import Expiry
+from holdfast_shard.machine.handlers.expiry import Expiry
+from holdfast_shard.machine.snapshots import writer as snapshot_writer
 
 from .mutant import Mutant, Promise, Selection, patch
 
 _WORK = Selection(("tests/shard/machine/test_work_per_entry.py",))
-_BACKLOG = Selection(("tests/shard/machine/test_backlog.py::TestWithUnprocessedDeadlines",))
+_BACKLOG = Selection(("tests/shard/machine/handlers/test_backlog.py::TestWithUnprocessedDeadlines",))
 
 
 MUTANTS = (

@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from holdfast_shard.node import _fault_watch, controller, eligibility
-from holdfast_shard.node.control_messages import History, Transfer
+from holdfast_shard.node.control import _fault_watch, controller, eligibility
+from holdfast_shard.node.control.executor import StepExecutor
+from holdfast_shard.node.control.messages import History, Transfer
 from holdfast_shard.node.engine_loop import EngineLoop
-from holdfast_shard.node.executor import StepExecutor
 
 from .mutant import Apply, Mutant, Promise, Selection, patch
 
-_PLANNING = Selection(("tests/shard/node/test_planning.py",))
+_PLANNING = Selection(("tests/shard/node/control/test_leader_plan.py",))
 _READINESS = Selection(("tests/simulation/test_readiness.py",))
 
 

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from holdfast.cli import _orphans
-from holdfast.cli.foreground import Foreground
+from holdfast.cli.job import _orphans
+from holdfast.cli.job.foreground import Foreground
 
 from .mutant import Mutant, Promise, Selection, patch
 

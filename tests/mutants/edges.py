@@ -6,15 +6,15 @@ import ssl
 
 import msgspec
 
-from holdfast.protocol import tls
+from holdfast.protocol.security import tls
+from holdfast.protocol.security.tls import Material
 from holdfast.protocol.tenants import KeyRole, Principal
-from holdfast.protocol.tls import Material
 from holdfast_router.meta.directory import Directory
-from holdfast_shard.node.admission import Admission
+from holdfast_shard.node.cluster.admission import Admission
 
 from .mutant import Mutant, Promise, Selection, patch
 
-_TLS = Selection(("tests/protocol/test_tls.py",))
+_TLS = Selection(("tests/protocol/security/test_tls.py",))
 _CERTIFICATES = Selection(
     (
         "tests/system/integration/test_certificates.py::test_certificate_for_wrong_name_is_rejected_despite_correct_secret",

@@ -4,15 +4,15 @@ from __future__ import annotations
 
 from collections import deque
 
-from holdfast_shard.machine import snapshot_reader
-from holdfast_shard.machine.lock_table import LockTable
-from holdfast_shard.machine.rows import Hold, Lease, Session, Waiter
+from holdfast_shard.machine.snapshots import reader as snapshot_reader
+from holdfast_shard.machine.table.lock_table import LockTable
+from holdfast_shard.machine.table.rows import Hold, Lease, Session, Waiter
 
 from .mutant import Mutant, Promise, Selection, patch
 
 _REPLICAS = Selection(("tests/shard/machine/test_replicas.py",))
 _MODEL = Selection(("tests/shard/machine/test_model.py",))
-_LOST = Selection(("tests/shard/machine/test_locks.py::test_session_losses_are_listed_until_acknowledged",))
+_LOST = Selection(("tests/shard/machine/handlers/test_locks.py::test_session_losses_are_listed_until_acknowledged",))
 _SIMULATED = Selection(("tests/simulation/test_turns.py",))
 _RELEASED = Selection(("tests/system/released/test_logs.py",))
 

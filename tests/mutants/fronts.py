@@ -16,8 +16,8 @@ from holdfast_router.http.idempotency import First, FirstAnswers
 from holdfast_router.operations import Caller, locks, sessions
 from holdfast_router.operations.requests import Done
 from holdfast_shard.machine import Lock
-from holdfast_shard.machine.acquire import Acquire
-from holdfast_shard.machine.rows import TOLD, Answer
+from holdfast_shard.machine.handlers.acquire import Acquire
+from holdfast_shard.machine.table.rows import TOLD, Answer
 
 from .mutant import Mutant, Promise, Selection, patch
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from holdfast.core.confirmations import Confirmations
-from holdfast_shard.machine.rows import Client
+from holdfast_shard.machine.table.rows import Client
 
 from .mutant import Mutant, Promise, Selection, patch
 

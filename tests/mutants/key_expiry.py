@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from holdfast.protocol.changes import decode_change
 from holdfast_router.meta._key_expiry import ClusterClock, ExpirySchedule
-from holdfast_shard.machine import _key_expiries, meta, tenancy
-from holdfast_shard.machine.tenancy import Tenancy
+from holdfast_shard.machine import meta
+from holdfast_shard.machine.meta_state import _key_expiries, tenancy
+from holdfast_shard.machine.meta_state.tenancy import Tenancy
 
 from .mutant import Mutant, Promise, Selection, patch
 

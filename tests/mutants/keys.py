@@ -4,15 +4,16 @@ from msgspec.structs import replace
 
 from holdfast_shard.backup import contents
 from holdfast_shard.backup import keys as backed_up
-from holdfast_shard.machine import dispatch, keys, leases, release
-from holdfast_shard.machine.keys import Keys
-from holdfast_shard.machine.moves import Moves
-from holdfast_shard.machine.responses import DONE
+from holdfast_shard.machine.handlers import dispatch, leases, release
+from holdfast_shard.machine.handlers import redis_keys as keys
+from holdfast_shard.machine.handlers.moves import Moves
+from holdfast_shard.machine.handlers.redis_keys import Keys
+from holdfast_shard.machine.handlers.responses import DONE
 
 from .mutant import Mutant, Promise, Selection, patch
 
-_KEYS = Selection(("tests/shard/machine/test_keys.py",))
-_MOVES = Selection(("tests/shard/machine/test_moves.py",))
+_KEYS = Selection(("tests/shard/machine/handlers/test_redis_keys.py",))
+_MOVES = Selection(("tests/shard/machine/handlers/test_moves.py",))
 _RESTORE = Selection(("tests/shard/backup/test_restore.py",))
 _RESCUE = Selection(("tests/shard/backup/test_moves.py",))
 _matches, _change, _exported, _pins = keys._matches, Keys._change, Keys.exported, Moves._pins

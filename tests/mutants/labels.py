@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from holdfast_router.meta.client import MetadataClient
-from holdfast_shard.machine import tenancy
-from holdfast_shard.machine.text_rules import TextRules
-from holdfast_shard.node import service
+from holdfast_shard.machine.meta_state import tenancy
+from holdfast_shard.machine.meta_state.text_rules import TextRules
+from holdfast_shard.node.serving import service
 
 from .mutant import Mutant, Promise, Selection, patch
 

@@ -2,13 +2,13 @@
 
 from holdfast_router.grpc import calls
 from holdfast_router.operations.signed_text import SessionKey
-from holdfast_shard.machine.lock_table import LockTable
-from holdfast_shard.machine.marks import Marks
-from holdfast_shard.machine.request_ids import RequestIds
+from holdfast_shard.machine.handlers.marks import Marks
+from holdfast_shard.machine.table.lock_table import LockTable
+from holdfast_shard.machine.table.request_ids import RequestIds
 
 from .mutant import Mutant, Promise, Selection, patch
 
-_LATE_COPIES = Selection(("tests/shard/machine/test_late_copies.py",))
+_LATE_COPIES = Selection(("tests/shard/machine/handlers/test_late_copies.py",))
 
 
 def _over_grpc(test):
@@ -45,6 +45,6 @@ MUTANTS = (
     Mutant(
         "FINISH releases without recording the window", Promise.WINDOW,
         patch(Marks, "_record_window", lambda *_: None),
-        (Selection(("tests/shard/machine/test_finish_and_release.py",)),),
+        (Selection(("tests/shard/machine/handlers/test_finish_and_release.py",)),),
     ),
 )  # fmt: skip

@@ -4,22 +4,23 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from holdfast_shard.machine import layout
-from holdfast_shard.machine.joins import JoinTokens
-from holdfast_shard.machine.layout import Committed, LayoutState
-from holdfast_shard.node import membership, placement
-from holdfast_shard.node.membership import MembershipPlan
-from holdfast_shard.node.placement import _Placement
-from holdfast_shard.node.planning import _Plan
+from holdfast_shard.machine.meta_state import layout
+from holdfast_shard.machine.meta_state.joins import JoinTokens
+from holdfast_shard.machine.meta_state.layout import Committed, LayoutState
+from holdfast_shard.node.control import placement
+from holdfast_shard.node.control import voter_plan as membership
+from holdfast_shard.node.control.leader_plan import _Plan
+from holdfast_shard.node.control.placement import _Placement
+from holdfast_shard.node.control.voter_plan import MembershipPlan
 
 from .mutant import Apply, Mutant, Promise, Selection, patch
 
-_MACHINE = Selection(("tests/shard/machine/test_layout.py",))
-_PLANNER = Selection(("tests/shard/node/test_membership.py",))
-_JOINS = Selection(("tests/shard/machine/test_joins.py",))
-_PLACEMENT = Selection(("tests/shard/node/test_placement.py",))
-_ZONES = Selection(("tests/shard/node/test_zones.py",))
-_PLANNING = Selection(("tests/shard/node/test_planning.py",))
+_MACHINE = Selection(("tests/shard/machine/meta_state/test_layout.py",))
+_PLANNER = Selection(("tests/shard/node/control/test_voter_plan.py",))
+_JOINS = Selection(("tests/shard/machine/meta_state/test_joins.py",))
+_PLACEMENT = Selection(("tests/shard/node/control/test_placement.py",))
+_ZONES = Selection(("tests/shard/node/control/test_zones.py",))
+_PLANNING = Selection(("tests/shard/node/control/test_leader_plan.py",))
 _CHECK_JOIN, _JOIN = LayoutState.check_join, LayoutState.join
 _ARRANGE, _WITH_WANTED = LayoutState.arrange, layout._with_wanted
 

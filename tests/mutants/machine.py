@@ -8,16 +8,16 @@ from typing import Any
 from holdfast.protocol.frames import Answers, Stamped
 from holdfast_shard.machine import EntryResult, LockMachine
 from holdfast_shard.machine.base import BaseMachine
-from holdfast_shard.machine.dispatch import Dispatcher
-from holdfast_shard.machine.responses import QUEUED
-from holdfast_shard.machine.rows import Client
+from holdfast_shard.machine.handlers.dispatch import Dispatcher
+from holdfast_shard.machine.handlers.responses import QUEUED
+from holdfast_shard.machine.table.rows import Client
 
 from .mutant import Mutant, Promise, Selection, Simulation, patch
 
 _MACHINE = Selection(
     (
-        "tests/shard/machine/test_exactly_once.py",
-        "tests/shard/machine/test_locks.py",
+        "tests/shard/machine/handlers/test_exactly_once.py",
+        "tests/shard/machine/handlers/test_locks.py",
         "tests/shard/machine/test_replicas.py",
     )
 )

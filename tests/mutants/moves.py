@@ -3,20 +3,21 @@
 from msgspec.structs import replace
 
 from holdfast.protocol.frames import Kind, Status
-from holdfast_shard.machine import LockMachine, moves
-from holdfast_shard.machine.backlog import Backlog
-from holdfast_shard.machine.claims import Claims
-from holdfast_shard.machine.dispatch import Dispatcher
-from holdfast_shard.machine.lock_table import LockTable
+from holdfast_shard.machine import LockMachine
+from holdfast_shard.machine.handlers import moves
+from holdfast_shard.machine.handlers.backlog import Backlog
+from holdfast_shard.machine.handlers.claims import Claims
+from holdfast_shard.machine.handlers.dispatch import Dispatcher
+from holdfast_shard.machine.handlers.moves import Moves
+from holdfast_shard.machine.handlers.responses import ASK_AGAIN
 from holdfast_shard.machine.move_records import MovedCounter
-from holdfast_shard.machine.moves import Moves
-from holdfast_shard.machine.responses import ASK_AGAIN
-from holdfast_shard.machine.rows import CACHE, DelegatedHold
-from holdfast_shard.machine.work import Work
+from holdfast_shard.machine.table.lock_table import LockTable
+from holdfast_shard.machine.table.rows import CACHE, DelegatedHold
+from holdfast_shard.machine.table.work import Work
 
 from .mutant import Mutant, Promise, Selection, patch
 
-_MOVES = Selection(("tests/shard/machine/test_moves.py",))
+_MOVES = Selection(("tests/shard/machine/handlers/test_moves.py",))
 _SIMULATED = Selection(("tests/simulation/test_slot_moves.py",))
 _REAL = {name: getattr(Moves, name) for name in ("_counters", "_marks", "_pack", "_pause")}
 _READ_ONE = LockMachine._read_one

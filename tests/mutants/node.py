@@ -9,12 +9,12 @@ from weakref import WeakKeyDictionary
 from holdfast.protocol.errors import Code
 from holdfast.protocol.messages import Refusal
 from holdfast_shard.machine import Control, EntryResult, LockMachine, Machine
-from holdfast_shard.node.service import GroupRequest, GroupService, Reply
+from holdfast_shard.node.serving.service import GroupRequest, GroupService, Reply
 from holdfast_shard.raft import Applied
 
 from .mutant import Mutant, Promise, Selection, Simulation, patch, patches
 
-_SERVICE = Selection(("tests/shard/node/test_service.py",))
+_SERVICE = Selection(("tests/shard/node/serving/test_service.py",))
 _EMPTY = b"\x90"
 
 
@@ -124,7 +124,7 @@ _OPENED: WeakKeyDictionary[GroupService, float] = WeakKeyDictionary()
 _FORESEEN: WeakKeyDictionary[GroupService, Machine] = WeakKeyDictionary()
 
 
-_FRAME = Selection(("tests/shard/node/test_group_request.py",))
+_FRAME = Selection(("tests/shard/node/serving/test_group_request.py",))
 
 MUTANTS = (
     Mutant(

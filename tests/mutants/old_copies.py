@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from holdfast_shard.node.old_copies import WriteNumbers
+from holdfast_shard.node.cluster.old_copies import WriteNumbers
 
 from .mutant import Mutant, Promise, Selection, patch
 
-_TESTS = Selection(("tests/shard/node/test_old_copies.py",))
+_TESTS = Selection(("tests/shard/node/cluster/test_old_copies.py",))
 
 
 def _mutant(name: str, method: str, replacement: object) -> Mutant:

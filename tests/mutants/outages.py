@@ -12,11 +12,11 @@ from holdfast_router.admission.limiter import NO_GROUP, RateLimiter
 from holdfast_router.operations import sessions
 from holdfast_router.sdk.listener import ClientListener
 from holdfast_shard.machine import LockMachine
-from holdfast_shard.node.service import GroupService
+from holdfast_shard.node.serving.service import GroupService
 
 from .mutant import Mutant, Promise, Selection, patch, patches
 
-_TICKS = Selection(("tests/shard/node/test_ticks.py",))
+_TICKS = Selection(("tests/shard/node/serving/test_ticks.py",))
 
 
 def _scenario(test: str) -> Selection:

@@ -5,11 +5,11 @@ from __future__ import annotations
 from typing import Any
 
 from holdfast_shard.machine import LockMachine
-from holdfast_shard.machine.client_table import ClientTable
+from holdfast_shard.machine.table.client_table import ClientTable
 
 from .mutant import Mutant, Promise, Selection, patch
 
-_TESTS = (Selection(("tests/shard/machine/test_registration.py",)),)
+_TESTS = (Selection(("tests/shard/machine/handlers/test_registration.py",)),)
 _FORGET, _REGISTER = ClientTable.forget_client, LockMachine._register_chosen
 
 

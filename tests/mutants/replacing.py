@@ -25,6 +25,6 @@ MUTANTS = (
     Mutant(
         "replacing: a node counts as caught up under an outdated layout", Promise.KEPT,
         patch(Node, "_has_caught_up", lambda self: all(each.may_vote for each in self.engine.host.replicas.values())),
-        (Selection(("tests/shard/node/test_joining.py",)),),
+        (Selection(("tests/shard/node/cluster/test_joining.py",)),),
     ),
 )  # fmt: skip

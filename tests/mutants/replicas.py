@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from holdfast_shard.node import keeper
-from holdfast_shard.node.joins import JoinServer
+from holdfast_shard.node.cluster.joins import JoinServer
 from holdfast_shard.node.process import Node
 from holdfast_shard.raft.compaction import SnapshotTransfer
 
@@ -26,7 +26,7 @@ def _mutant(name: str, apply: Apply, *first: Selection) -> Mutant:
 
 def _of_joining(name: str, apply: Apply, test: str) -> Mutant:
     return Mutant(
-        f"joining: {name}", Promise.APART, apply, (Selection((f"tests/shard/node/test_joining.py::{test}",)),)
+        f"joining: {name}", Promise.APART, apply, (Selection((f"tests/shard/node/cluster/test_joining.py::{test}",)),)
     )
 
 

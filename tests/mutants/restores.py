@@ -13,7 +13,7 @@ from holdfast_shard.backup import filter as filtering
 from holdfast_shard.backup import restore
 from holdfast_shard.backup.file import Part
 from holdfast_shard.backup.restore import Restore
-from holdfast_shard.machine import dispatch
+from holdfast_shard.machine.handlers import dispatch
 from holdfast_shard.machine.records import Restored
 
 from .mutant import Apply, Mutant, Promise, Selection, patch

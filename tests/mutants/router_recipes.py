@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from holdfast_router.operations import recipes
-from holdfast_shard.machine.request_ids import RequestIds
+from holdfast_shard.machine.table.request_ids import RequestIds
 
 from .mutant import Mutant, Promise, Selection, patch
 
@@ -23,7 +23,7 @@ MUTANTS = (
         "router recipe: a repeated offer is applied again",
         Promise.ONCE,
         patch(RequestIds, "note_change", lambda *_: None),
-        (Selection(("tests/shard/machine/test_late_copies.py",)),),
+        (Selection(("tests/shard/machine/handlers/test_late_copies.py",)),),
     ),
     Mutant(
         "router recipe: the key's role and prefix are ignored",

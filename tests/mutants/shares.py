@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from holdfast_shard.machine import quota_shares
-from holdfast_shard.machine.quota_shares import Share
+from holdfast_shard.machine.meta_state import quota_shares
+from holdfast_shard.machine.meta_state.quota_shares import Share
 
 from .mutant import Mutant, Promise, Selection, Simulation, patch
 
-_SHARES = Selection(("tests/shard/machine/test_quota_shares.py",))
+_SHARES = Selection(("tests/shard/machine/meta_state/test_quota_shares.py",))
 _PROCESSES = Selection(("tests/system/integration/test_quotas.py",), children=True)
 
 _MOVE = quota_shares._move

@@ -23,12 +23,12 @@ from holdfast_router.http import application
 from holdfast_router.operations import locks, sessions
 from holdfast_router.operations.holdings import ConnectionHolding
 from holdfast_router.operations.resumable import ResumableHolding
-from holdfast_shard.machine import marks
-from holdfast_shard.machine.lock_table import LockTable
-from holdfast_shard.machine.marks import Marks
-from holdfast_shard.machine.request_ids import RequestIds
-from holdfast_shard.machine.rows import Mark
-from holdfast_shard.machine.work import UNLIMITED, Work
+from holdfast_shard.machine.handlers import marks
+from holdfast_shard.machine.handlers.marks import Marks
+from holdfast_shard.machine.table.lock_table import LockTable
+from holdfast_shard.machine.table.request_ids import RequestIds
+from holdfast_shard.machine.table.rows import Mark
+from holdfast_shard.machine.table.work import UNLIMITED, Work
 
 from .mutant import Apply, Mutant, Promise, Selection, patch, patches
 

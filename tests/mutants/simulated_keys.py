@@ -12,11 +12,11 @@ from holdfast_router.operations.key_procedure import Procedure
 from holdfast_router.operations.key_state import Key
 from holdfast_router.resp.commands import Context
 from holdfast_shard.backup import contents
-from holdfast_shard.machine import keys
-from holdfast_shard.machine.keys import Keys
-from holdfast_shard.machine.lock_table import LockTable
-from holdfast_shard.machine.moves import Moves
-from holdfast_shard.machine.rows import Hold, Lock
+from holdfast_shard.machine.handlers import redis_keys as keys
+from holdfast_shard.machine.handlers.moves import Moves
+from holdfast_shard.machine.handlers.redis_keys import Keys
+from holdfast_shard.machine.table.lock_table import LockTable
+from holdfast_shard.machine.table.rows import Hold, Lock
 
 from .mutant import Apply, Mutant, Promise, Selection, patch
 

@@ -3,14 +3,15 @@
 from __future__ import annotations
 
 from holdfast_shard.machine import meta
-from holdfast_shard.machine.slot_moves import MoveEnd
-from holdfast_shard.node import moves, slot_planning
+from holdfast_shard.machine.meta_state.slot_moves import MoveEnd
+from holdfast_shard.node.control import moves
+from holdfast_shard.node.control import slot_plan as slot_planning
 from holdfast_shard.node.keeper import ReplicaKeeper
 
 from .mutant import Apply, Mutant, Promise, Selection, patch
 
-_MACHINE = Selection(("tests/shard/machine/test_added_groups.py",))
-_MOVER = Selection(("tests/shard/node/test_slot_mover.py",))
+_MACHINE = Selection(("tests/shard/machine/meta_state/test_added_groups.py",))
+_MOVER = Selection(("tests/shard/node/control/test_slot_mover.py",))
 _KEEPER = Selection(("tests/shard/node/test_keeper.py",))
 
 

@@ -8,29 +8,29 @@ from typing import Any
 
 import msgspec
 
-from holdfast.protocol import lockid, signing
 from holdfast.protocol.changes import AuditRecord, Change, Changed
 from holdfast.protocol.errors import Conflict, HoldfastError
 from holdfast.protocol.limits import KEYS_MAX, TENANTS_MAX
 from holdfast.protocol.messages import Beat
+from holdfast.protocol.security import lockid, signing
 from holdfast.protocol.tenants import ApiKey, Tenant
 from holdfast_router.meta.directory import Directory
 from holdfast_router.sdk import requests
 from holdfast_router.sdk.listener import ClientListener
-from holdfast_shard.machine import audit as audit_log
-from holdfast_shard.machine.audit import Audit, Kept
-from holdfast_shard.machine.tenancy import Tenancy
+from holdfast_shard.machine.meta_state import audit as audit_log
+from holdfast_shard.machine.meta_state.audit import Audit, Kept
+from holdfast_shard.machine.meta_state.tenancy import Tenancy
 from holdfast_shard.node.meta_group import AuditFile
 
 from .mutant import Mutant, Promise, Selection, patch
 
-_TENANCY = Selection(("tests/shard/machine/test_tenancy.py",))
+_TENANCY = Selection(("tests/shard/machine/meta_state/test_tenancy.py",))
 _DIRECTORY = Selection(("tests/router/meta/test_directory.py",))
 _FRONT = Selection(("tests/router/sdk/test_handshake.py",))
 _REQUEST_CHECKER = Selection(("tests/router/sdk/test_request_checker.py",))
 _AUDIT_FILE = Selection(("tests/shard/node/test_audit_file.py",))
-_APART = Selection(("tests/shard/machine/test_tenants_apart.py",))
-_BOUNDS = Selection(("tests/shard/machine/test_tenant_bounds.py",))
+_APART = Selection(("tests/shard/machine/meta_state/test_tenants_apart.py",))
+_BOUNDS = Selection(("tests/shard/machine/meta_state/test_tenant_bounds.py",))
 _WIRE = Selection(("tests/protocol/test_wire.py",))
 
 

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 from holdfast_router.traces.recent import RecentTraces, Trace
-from holdfast_shard.machine import key_use
+from holdfast_shard.machine.meta_state import key_use
 
 from .mutant import Mutant, Promise, Selection, Simulation, patch
 
 _TRACES = Selection(("tests/router/test_traces.py",))
-_KEY_USE = Selection(("tests/shard/machine/test_key_use.py",))
+_KEY_USE = Selection(("tests/shard/machine/meta_state/test_key_use.py",))
 
 _LATEST = RecentTraces.latest
 _FIND = RecentTraces.find

@@ -8,7 +8,7 @@ from holdfast_router.dispatch.groups import Groups
 from holdfast_router.sdk.connection import ClientConnection
 from holdfast_router.sdk.listener import Routes
 from holdfast_shard.node.listener import Caller, Listener
-from holdfast_shard.node.service import Sender
+from holdfast_shard.node.serving.service import Sender
 
 from .mutant import Mutant, Promise, Selection, patch
 

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from holdfast_shard.node import watches as node
+from holdfast_shard.node.serving import watches as node
 
 from .mutant import Mutant, Promise, Selection, patch
 
-_NODE = Selection(("tests/shard/node/test_watches.py",))
+_NODE = Selection(("tests/shard/node/serving/test_watches.py",))
 
 
 # A router.

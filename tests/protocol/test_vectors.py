@@ -23,9 +23,9 @@ from holdfast.protocol.frames import (
     Status,
     encode,
 )
-from holdfast.protocol.lockid import LockID
 from holdfast.protocol.messages import GroupRequestBody, Hello, Msg, Request
 from holdfast.protocol.names import slot_of
+from holdfast.protocol.security.lockid import LockID
 from holdfast.protocol.stream import pack
 
 PAGE = (Path(__file__).parents[2] / "docs" / "internals" / "protocol.md").read_text()

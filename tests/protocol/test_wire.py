@@ -30,9 +30,9 @@ from holdfast.protocol.frames import (
     encode,
 )
 from holdfast.protocol.limits import NAME_BYTES_MAX, SLOTS, TOKEN_MAX
-from holdfast.protocol.lockid import LockID, parse_lock_id
 from holdfast.protocol.names import check_name, slot_of, tag_of
-from holdfast.protocol.signing import signed, signing_key
+from holdfast.protocol.security.lockid import LockID, parse_lock_id
+from holdfast.protocol.security.signing import signed, signing_key
 
 KEY = signing_key("secret", 1)
 

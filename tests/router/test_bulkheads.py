@@ -15,9 +15,9 @@ from holdfast.locust import RequestFailed
 from holdfast.locust._http import HttpClient
 from holdfast.protocol.errors import Code
 from holdfast.protocol.frames import Answers, Kind, encode
-from holdfast.protocol.lockid import LockID
 from holdfast.protocol.messages import Msg, Request
-from holdfast.protocol.signing import signing_key
+from holdfast.protocol.security.lockid import LockID
+from holdfast.protocol.security.signing import signing_key
 from holdfast.servers.formation import read_formation
 from holdfast_router.operations.bulkheads import DOWN_CALLS_MAX
 from holdfast_router.sdk.connection import OUTSTANDING_MAX

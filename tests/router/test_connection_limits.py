@@ -8,8 +8,8 @@ import json
 import pytest
 
 from holdfast.errors import Overloaded
-from holdfast.protocol.addresses import split_address
 from holdfast.protocol.limits import CONNECTIONS_MAX
+from holdfast.protocol.text.addresses import split_address
 from holdfast.servers.connections import ConnectionLimit
 from tests.router.http import raw_client as http
 from tests.router.resp import raw_client as resp

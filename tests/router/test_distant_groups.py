@@ -3,7 +3,7 @@
 import asyncio
 import selectors
 
-from holdfast.protocol.administration import ListLocks
+from holdfast.protocol.admin.requests import ListLocks
 from holdfast.protocol.frames import Answers, Kind
 from holdfast.protocol.messages import META_GROUP, GroupRole, Msg
 from holdfast.protocol.tenants import KeyRole, Principal

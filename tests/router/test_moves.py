@@ -7,8 +7,8 @@ import os
 import pytest
 
 from holdfast.errors import OutcomeUnknown
-from holdfast.protocol.administration import BreakLock, ListSessions, ListUsage, ShowHistory, UpgradeCluster
-from holdfast.protocol.cluster import SetCluster, ShowCluster
+from holdfast.protocol.admin.cluster import SetCluster, ShowCluster
+from holdfast.protocol.admin.requests import BreakLock, ListSessions, ListUsage, ShowHistory, UpgradeCluster
 from holdfast.protocol.levels import NEWEST
 from holdfast.protocol.limits import SLOTS
 from holdfast.protocol.messages import MetaDelta, Msg, SlotTable, decode_roles

@@ -7,7 +7,7 @@ from holdfast.protocol.limits import MOVE_PAUSE_MS_MAX, SLOTS
 from holdfast.protocol.messages import Msg, SlotTable
 from holdfast.protocol.names import slot_of
 from holdfast_shard.machine.move_records import ExportSlots, PauseSlots
-from holdfast_shard.node.requests import internal_request
+from holdfast_shard.node.serving.requests import internal_request
 from tests.sdk.service import TENANT, Leader, Service
 
 NEW = 3

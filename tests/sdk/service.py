@@ -42,7 +42,7 @@ from holdfast.protocol.messages import (
 from holdfast.protocol.names import slot_of
 from holdfast.protocol.stream import Connection
 from holdfast_shard.machine import EntryResult, Genesis, LockMachine, build_entry
-from holdfast_shard.node.watches import Watches
+from holdfast_shard.node.serving.watches import Watches
 
 KEY = "hf_test"
 TENANT = 1

@@ -10,7 +10,7 @@ import holdfast
 import holdfast.sync
 from holdfast import InvalidArgument, LockLost, NotHeld, Reason
 from holdfast._client import base_lock
-from holdfast._transport import release_timer
+from holdfast._transport.threaded import release_timer
 from holdfast.testing import SyncSimulation
 from tests.sdk.programs import output_at
 from tests.sdk.service import KEY

@@ -16,7 +16,7 @@ from holdfast._transport.discovery import Credentials, announce
 from holdfast._transport.url import key_of, parse_url
 from holdfast.cluster.certificates import make_certificates
 from holdfast.errors import InvalidArgument, Unauthenticated, Unavailable
-from holdfast.protocol.tls import TlsFiles, listening_context
+from holdfast.protocol.security.tls import TlsFiles, listening_context
 from holdfast.servers.settings import SETTINGS
 from tests.sdk.service import KEY, Service
 

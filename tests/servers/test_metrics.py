@@ -13,7 +13,7 @@ import uvloop
 from opentelemetry.metrics import Observation
 from prometheus_client.parser import text_string_to_metric_families
 
-from holdfast.protocol.addresses import split_address
+from holdfast.protocol.text.addresses import split_address
 from holdfast.servers.telemetry import metrics_server
 from holdfast.servers.telemetry.histogram import Durations
 from holdfast.servers.telemetry.metrics import Instruments

@@ -9,7 +9,7 @@ import pytest
 
 from holdfast._transport.url import parse_url
 from holdfast.errors import InvalidArgument
-from holdfast.protocol.typed import typed_path
+from holdfast.protocol.text.values import typed_path
 from holdfast.servers import formation as routers_reader
 from holdfast.servers.settings import SettingError, configure, reachable_address, settings_of
 from holdfast_shard.formation import new_formation, read_formation, write_formation

@@ -10,11 +10,11 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from holdfast.protocol.cluster import ClusterInfo
-from holdfast.protocol.join_tokens import JoinToken, parse_join_token
+from holdfast.protocol.admin.cluster import ClusterInfo
 from holdfast.protocol.levels import HARDENED
+from holdfast.protocol.security.join_tokens import JoinToken, parse_join_token
 from holdfast.servers.formation import FormationError
-from holdfast_shard.node.old_copies import WRITES_FILE, OldCopy
+from holdfast_shard.node.cluster.old_copies import WRITES_FILE, OldCopy
 from tests.simulation.network import SERVICE
 from tests.simulation.plan import Change, Plan
 from tests.simulation.processes import NODE_PORT, NodeMachine

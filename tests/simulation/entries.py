@@ -20,7 +20,7 @@ from holdfast.protocol.frames import (
 from holdfast.protocol.levels import HARDENED
 from holdfast.protocol.names import slot_of
 from holdfast_shard.machine import EntryResult, LockMachine
-from holdfast_shard.machine.rows import DelegatedHold, Hold, Lock, Waiter
+from holdfast_shard.machine.table.rows import DelegatedHold, Hold, Lock, Waiter
 from tests.simulation.watch import TENANT, Watch
 
 Place = tuple[int, int]

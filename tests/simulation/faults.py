@@ -7,8 +7,8 @@ from itertools import permutations, product
 from typing import TYPE_CHECKING
 
 from holdfast.core.clocks import JUMP_MS
-from holdfast_shard.node.members import MEMBERS_FILE
-from holdfast_shard.node.old_copies import OldCopy
+from holdfast_shard.node.cluster.members import MEMBERS_FILE
+from holdfast_shard.node.cluster.old_copies import OldCopy
 from holdfast_shard.node.process import NodeRemoved
 from holdfast_shard.raft import MultiRaftHost, Replica
 from holdfast_shard.replacement import Replacement

@@ -10,11 +10,11 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
 from holdfast.protocol.frames import Reason
-from holdfast_shard.machine.rows import DelegatedHold
+from holdfast_shard.machine.table.rows import DelegatedHold
 from tests.simulation.entries import who_of
 
 if TYPE_CHECKING:
-    from holdfast_shard.machine.rows import Hold
+    from holdfast_shard.machine.table.rows import Hold
     from tests.simulation.logs import Logs
     from tests.simulation.processes import Machine
     from tests.simulation.watch import Ask, Watch

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 from holdfast.protocol.frames import Kind, Status
 
 if TYPE_CHECKING:
-    from holdfast_shard.machine.rows import Lock
+    from holdfast_shard.machine.table.rows import Lock
     from tests.simulation.entries import Operation
     from tests.simulation.watch import Watch
 

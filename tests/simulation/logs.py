@@ -25,7 +25,7 @@ from holdfast_router.dispatch.records import Outcome, PendingBatch
 from holdfast_router.http.idempotency import ABANDONED_S
 from holdfast_shard.machine import META_GROUP, EntryResult, LockMachine, MetaMachine
 from holdfast_shard.machine.base import BaseMachine, parse_entry
-from holdfast_shard.machine.rows import OF_HELD, STOLEN, DelegatedHold
+from holdfast_shard.machine.table.rows import OF_HELD, STOLEN, DelegatedHold
 from holdfast_shard.raft import Proposal, Replica
 from tests.simulation.costs import Costs, Reading, read_counters
 from tests.simulation.entries import Entries, Place, operations_of, row_of, who_of
@@ -37,7 +37,7 @@ from tests.simulation.watch import NEIGHBOUR, TENANT, Watch
 from tests.simulation.world import Violation
 
 if TYPE_CHECKING:
-    from holdfast_shard.machine.rows import Hold, Lock
+    from holdfast_shard.machine.table.rows import Hold, Lock
     from holdfast_shard.node.engine_loop import EngineLoop
     from holdfast_shard.raft.log import Log
     from tests.simulation.processes import NodeMachine

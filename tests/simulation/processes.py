@@ -12,12 +12,12 @@ import holdfast
 from holdfast._client.connecting import Connecting
 from holdfast._transport.aio import Link
 from holdfast._transport.url import Address
-from holdfast.protocol.join_tokens import JoinToken
+from holdfast.protocol.security.join_tokens import JoinToken
 from holdfast.servers.formation import FormationError, FormationFile
 from holdfast_router.process import Router
 from holdfast_shard.formation import Formation, fill_directory
+from holdfast_shard.node.cluster.joining import JoinSettings, join
 from holdfast_shard.node.environment import NodeEnvironment
-from holdfast_shard.node.joining import JoinSettings, join
 from holdfast_shard.node.process import Node
 from holdfast_shard.raft import LogDamaged, Replica, ReplicaConfig
 from holdfast_shard.raft.disk import DiskError

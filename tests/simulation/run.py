@@ -18,9 +18,9 @@ from unittest import mock
 
 import msgspec
 
-from holdfast.protocol.keys import SALT_BYTES, SECRET_CHARS, key_record
 from holdfast.protocol.levels import NEWEST
 from holdfast.protocol.messages import GroupRecord, NodeRecord
+from holdfast.protocol.security.api_keys import SALT_BYTES, SECRET_CHARS, key_record
 from holdfast.protocol.tenants import OPERATOR, KeyRole
 from holdfast.servers.connections import Acceptor
 from holdfast.servers.formation import FormationFile
@@ -68,8 +68,8 @@ OPERATOR_KEY = f"hf_operatorsaaa_{'o' * SECRET_CHARS}"
 LISTED = (
     "holdfast.core.session.HOLDS_PAGE_MAX",
     "holdfast.core.session.LOST_REMEMBERED_MAX",
-    "holdfast_shard.machine.inspection.HOLDS_PAGE_MAX",
-    "holdfast_shard.machine.lease_table.REMEMBERED_MAX",
+    "holdfast_shard.machine.handlers.inspection.HOLDS_PAGE_MAX",
+    "holdfast_shard.machine.table.lease_table.REMEMBERED_MAX",
 )
 """The limits, in clients and servers, on how many of a session's locks one response lists."""
 ANSWERED_S = 25.0
@@ -132,7 +132,9 @@ def _hurried_controller(plan: Plan) -> contextlib.AbstractContextManager[object]
     """
     if plan.seed % 3 != 2 and all(change.what != "set_leader_zone" for change in plan.changes):
         return contextlib.nullcontext()
-    return mock.patch.multiple("holdfast_shard.node.planning", CONNECTED_S=0.5, MOVE_EVERY_S=2.0, RECOVERED_S=2.0)
+    return mock.patch.multiple(
+        "holdfast_shard.node.control.leader_plan", CONNECTED_S=0.5, MOVE_EVERY_S=2.0, RECOVERED_S=2.0
+    )
 
 
 @cache
@@ -265,14 +267,14 @@ class Run:
         for place in LISTED if self.plan.listed_max else ():
             patches.enter_context(mock.patch(place, self.plan.listed_max))
         if self.plan.changes:
-            patches.enter_context(mock.patch("holdfast_shard.node.old_copies.EXCHANGE_S", 0.5))
-            patches.enter_context(mock.patch("holdfast_shard.node.moves.RETRY_SLOT_S", 0.3))
+            patches.enter_context(mock.patch("holdfast_shard.node.cluster.old_copies.EXCHANGE_S", 0.5))
+            patches.enter_context(mock.patch("holdfast_shard.node.control.moves.RETRY_SLOT_S", 0.3))
         if self.plan.narrow:
             patches.enter_context(NarrowTables(self.plan).wanted())
         if self.plan.old_claims:
             patches.enter_context(mock.patch.multiple("holdfast.core.claim", FOLLOWS_TABLE=1, FOLLOWS_TABLE_UNHELD=0))
         if self.plan.outage is not None:  # It needs the replicas to stay where the formation has put them.
-            patches.enter_context(mock.patch("holdfast_shard.node.placement.MOVES_MAX", 0))
+            patches.enter_context(mock.patch("holdfast_shard.node.control.placement.MOVES_MAX", 0))
         with _only_simulated_clocks(self.world), dispatch, drawn, metrics, patches:
             random.seed(f"{self.plan.seed}/global")
             yield

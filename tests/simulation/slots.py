@@ -14,7 +14,7 @@ from holdfast.protocol.frames import MarkKind
 from holdfast.protocol.names import slot_of
 from holdfast_shard.formation import unpack_slots
 from holdfast_shard.machine import LockMachine, MetaMachine
-from holdfast_shard.machine.slot_moves import Move
+from holdfast_shard.machine.meta_state.slot_moves import Move
 from tests.simulation.entries import note_row, row_of
 from tests.simulation.watch import TENANT, Watch
 

@@ -9,7 +9,7 @@ from collections.abc import Iterator
 import pytest
 
 import holdfast
-from holdfast_shard.node.control_messages import History, Steps, Transfer
+from holdfast_shard.node.control.messages import History, Steps, Transfer
 from tests.simulation.plan import Plan
 from tests.simulation.processes import ClientMachine, NodeMachine, forever_connect
 from tests.simulation.run import KEY, Run

@@ -8,8 +8,8 @@ from dataclasses import replace
 
 import pytest
 
-from holdfast_shard.node.eligibility import STALE_DNS_S, UNREACHED_S
-from holdfast_shard.node.planning import CONNECTED_S
+from holdfast_shard.node.control.eligibility import STALE_DNS_S, UNREACHED_S
+from holdfast_shard.node.control.leader_plan import CONNECTED_S
 from tests.simulation.geography import FAR, NEAR, Geography
 from tests.simulation.plan import Change, Client, Fault, Plan, Step
 from tests.simulation.processes import NodeMachine

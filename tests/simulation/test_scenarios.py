@@ -7,7 +7,7 @@ from dataclasses import replace
 import pytest
 
 from holdfast.protocol.levels import COORDINATING, HARDENED, NEWEST
-from holdfast_shard.node import service
+from holdfast_shard.node.serving import service
 from tests.simulation.plan import Client, Fault, Outage, Plan, Step, with_outage, with_robbed_agent
 from tests.simulation.run import run
 

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from typing import Final
 
-from holdfast.protocol.keys import SALT_BYTES, SECRET_CHARS, key_record
 from holdfast.protocol.limits import SLOTS
 from holdfast.protocol.messages import MetaRecord, SlotTable
+from holdfast.protocol.security.api_keys import SALT_BYTES, SECRET_CHARS, key_record
 from holdfast.protocol.tenants import OPERATOR, PLANS, ApiKey, KeyRole, Tenant, TenantState
 
 

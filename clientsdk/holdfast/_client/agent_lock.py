@@ -7,7 +7,7 @@ from typing import Any
 
 from holdfast._client import lock
 from holdfast._client.base_lock import BaseLock
-from holdfast._transport.agent_tasks import AgentTasks, LinkWithAgent, TaskHold
+from holdfast._transport.agent.aio import AgentTasks, LinkWithAgent, TaskHold
 from holdfast._util.clock import boottime_ms
 from holdfast.core.lock import IDLE, RELEASING, Hold
 from holdfast.errors import HoldfastError, Unavailable

@@ -24,7 +24,7 @@ from holdfast.core.lock import HELD, IDLE, LOST, RELEASING, Hold, SessionOfLocks
 from holdfast.core.runtime import Waiter
 from holdfast.errors import AlreadyHeld, InvalidArgument, LockLost, LockTimeout, NotHeld, OutcomeUnknown, Rejected
 from holdfast.protocol.frames import Kind, LockView, Mode, Options, Reason, Status
-from holdfast.protocol.lockid import LockID
+from holdfast.protocol.security.lockid import LockID
 
 from .sharing import Owner, Shared
 

@@ -26,7 +26,7 @@ from holdfast._client.session import Session
 from holdfast._client.watch import Watching
 from holdfast._steps import claims
 from holdfast._steps.gate import GATE_KEPT, pass_gate
-from holdfast._transport.agent_tasks import LinkWithAgent
+from holdfast._transport.agent.aio import LinkWithAgent
 from holdfast._transport.base import Connector
 from holdfast._util.arguments import Release, Seconds, metadata_of, prefix_of, ttl_ms_of
 from holdfast.core.agent import AgentCore

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, Literal, NoReturn, cast
 
 from holdfast._client.client import Client
 from holdfast._client.deadlocks import check_on_deadlock, watch_deadlocks
-from holdfast._transport.agent_tasks import LinkWithAgent
+from holdfast._transport.agent.aio import LinkWithAgent
 from holdfast._transport.aio import Link
 from holdfast._transport.origins import Origin, Way
 from holdfast._transport.reporting import add_reporter, check_telemetry
@@ -20,7 +20,7 @@ from holdfast._transport.url import is_held_by_agent, service_of, warn_of_unknow
 from holdfast._util.arguments import Seconds, timeout_s_of
 from holdfast.errors import InvalidArgument
 from holdfast.protocol.process_info import ProcessInfo
-from holdfast.protocol.tls import Trust
+from holdfast.protocol.security.tls import Trust
 
 # isort: split
 # This module is also ``holdfast.client``, from which released programs can import these names.

@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any, Final, Literal
 
-from holdfast._transport.agent_tasks import LinkWithAgent, TaskHold
+from holdfast._transport.agent.aio import LinkWithAgent, TaskHold
 from holdfast._transport.base import Connector
 from holdfast.core.agent import AgentCore
 from holdfast.core.agent_hold import AgentHold

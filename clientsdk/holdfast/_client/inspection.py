@@ -15,8 +15,8 @@ from holdfast.core.runtime import fail
 from holdfast.errors import InvalidArgument, Unavailable
 from holdfast.protocol.frames import Kind, LockPage, Options, SessionPage, Status
 from holdfast.protocol.limits import LIST_PAGE_MAX
-from holdfast.protocol.lockid import parse_lock_id
 from holdfast.protocol.names import check_name
+from holdfast.protocol.security.lockid import parse_lock_id
 
 Page = TypeVar("Page", LockPage, SessionPage)
 

@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from contextlib import nullcontext
 
 from holdfast._client.inspection import check, until_ready
-from holdfast._transport.agent_tasks import LinkWithAgent
+from holdfast._transport.agent.aio import LinkWithAgent
 from holdfast._transport.base import Connector
 from holdfast._util.arguments import reason_of, token_of
 from holdfast._util.wait_for_release import until_let_go
@@ -20,8 +20,8 @@ from holdfast.core.lock import Hold
 from holdfast.core.refusals import refusal
 from holdfast.errors import HoldfastError, InvalidArgument, NotHeld, after_a_change
 from holdfast.protocol.frames import Kind, Options, Reason, Status
-from holdfast.protocol.lockid import parse_lock_id
 from holdfast.protocol.names import check_name
+from holdfast.protocol.security.lockid import parse_lock_id
 
 
 async def notify_of_steal(link: Connector, name: str, token: int, reason: str, agent: AgentCore) -> None:

@@ -16,7 +16,7 @@ from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
 from holdfast._util.arguments import Seconds, every_ms_of
 from holdfast.errors import InvalidArgument
 from holdfast.protocol.redact import quoted
-from holdfast.protocol.typed import cleaned
+from holdfast.protocol.text.values import cleaned
 
 EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 DAY_MS: Final = 86_400_000

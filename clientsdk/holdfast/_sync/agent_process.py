@@ -25,8 +25,8 @@ from holdfast.core.lock import HELD, LOST
 from holdfast.errors import BadMessage, ClientClosed, HoldfastError, NotHeld, OutcomeUnknown, Unavailable
 from holdfast.protocol.agent import AgentMsg, decode_seen
 from holdfast.protocol.frames import encode
-from holdfast.protocol.lockid import parse_lock_id
 from holdfast.protocol.names import check_name
+from holdfast.protocol.security.lockid import parse_lock_id
 
 if TYPE_CHECKING:
     from holdfast.otel import Telemetry

@@ -19,12 +19,12 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar, cast
 from weakref import WeakSet
 
 from holdfast._client import deadlocks
-from holdfast._transport.agent_socket import AgentConnection
+from holdfast._transport.agent.blocking import AgentConnection
 from holdfast._transport.api_keys import source_of
 from holdfast._transport.base import log
-from holdfast._transport.blocking import call_program
 from holdfast._transport.exit_handlers import notice_end
 from holdfast._transport.reporting import reporter_of
+from holdfast._transport.threaded.transport import call_program
 from holdfast._transport.threads import Teller, start_thread
 from holdfast._transport.throttle_log import ThrottleLog
 from holdfast._transport.url import Address

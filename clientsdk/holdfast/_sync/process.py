@@ -17,10 +17,10 @@ from holdfast._client.client import Client
 from holdfast._client.info import LockInfo
 from holdfast._transport import threads
 from holdfast._transport.base import Connector
-from holdfast._transport.blocking_call import BlockingCall
 from holdfast._transport.exit_handlers import at_end
 from holdfast._transport.forgotten import RECHECK_S, warn_of_forgotten_client
 from holdfast._transport.origins import Origin
+from holdfast._transport.threaded.call import BlockingCall
 from holdfast._util.clock import boottime_ms
 from holdfast._util.fork import after_fork_in_child
 from holdfast.core.agent import AgentCore

@@ -15,7 +15,7 @@ from holdfast._client.recipes.lock_set import LockSetSteps
 from holdfast._client.recipes.once import OnceSteps
 from holdfast._client.recipes.sigterm import exit_on_sigterm
 from holdfast._sync.process import ProcessClient
-from holdfast._transport.blocking import BlockingLink
+from holdfast._transport.threaded.transport import BlockingLink
 from holdfast._util.arguments import Seconds
 
 from .lock import Lock

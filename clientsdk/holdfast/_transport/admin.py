@@ -12,23 +12,24 @@ from collections.abc import Callable
 from functools import partial
 from typing import TypeVar
 
-from .._util.throttling import when_admitted
-from ..core.runtime import fail, settle
-from ..protocol.addresses import join_address
-from ..protocol.admin_input import understood
-from ..protocol.administration import (
+from holdfast.protocol.admin.backup import BackupRequest
+from holdfast.protocol.admin.requests import (
     AdminCall,
     AdminRequest,
     decode_result,
 )
-from ..protocol.backup import BackupRequest
+from holdfast.protocol.admin.validation import understood
+from holdfast.protocol.security.tls import trust_of
+from holdfast.protocol.text.addresses import join_address
+
+from .._util.throttling import when_admitted
+from ..core.runtime import fail, settle
 from ..protocol.changes import CHANGE_ID_BYTES
 from ..protocol.errors import BadMessage, Conflict, Forbidden, OutcomeUnknown, Throttled, Unauthenticated, Unavailable
 from ..protocol.frames import UNREADABLE, encode
 from ..protocol.limits import PROTOCOL_VERSION
 from ..protocol.messages import Hello, Msg, Role, decode_refusal, decode_welcome
 from ..protocol.stream import Connection
-from ..protocol.tls import trust_of
 from . import confinement
 from .api_keys import source_of
 from .diagnosis import why_not_connected, why_not_greeted

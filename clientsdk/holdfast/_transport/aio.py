@@ -30,8 +30,8 @@ from holdfast.core.runtime import settle
 from holdfast.errors import BadMessage, HoldfastError, Unavailable
 from holdfast.protocol.frames import UNREADABLE
 from holdfast.protocol.messages import Msg
+from holdfast.protocol.security.tls import ClientTls
 from holdfast.protocol.stream import Connection, turn_end
-from holdfast.protocol.tls import ClientTls
 
 T = TypeVar("T")
 

@@ -10,8 +10,8 @@ from typing import Final
 from holdfast._util.fork import delaying_forks
 from holdfast.core.key_source import KeySource
 from holdfast.errors import InvalidArgument
-from holdfast.protocol.keys import split_key, typed_key
-from holdfast.protocol.typed import file_text, typed_path
+from holdfast.protocol.security.api_keys import split_key, typed_key
+from holdfast.protocol.text.values import file_text, typed_path
 
 KEY_FILE_BYTES_MAX: Final = 4096
 """The maximum number of bytes read from a key file. A key has about 60 characters."""

@@ -27,7 +27,7 @@ from holdfast.errors import (
     Unavailable,
 )
 from holdfast.protocol.frames import Kind, Options
-from holdfast.protocol.tls import ClientTls
+from holdfast.protocol.security.tls import ClientTls
 
 if TYPE_CHECKING:
     from holdfast._transport.origins import Origin
@@ -48,7 +48,7 @@ class Connector(Dialer):
     """The logic that all router transports share. Subclasses implement the I/O and the way in which callers wait.
 
     The subclasses are :class:`holdfast._transport.aio.Link` for asyncio and
-    :class:`holdfast._transport.blocking.BlockingLink` for threads.
+    :class:`holdfast._transport.threaded.transport.BlockingLink` for threads.
     """
 
     def __init__(

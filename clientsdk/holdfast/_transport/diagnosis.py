@@ -5,7 +5,7 @@ from __future__ import annotations
 import ssl
 from typing import Final
 
-from holdfast.protocol.tls import CA_VARIABLE, Trust
+from holdfast.protocol.security.tls import CA_VARIABLE, Trust
 
 _OUTSIDE_VALIDITY: Final = (9, 10)
 """OpenSSL's verification codes for a certificate that is not yet valid or has expired."""

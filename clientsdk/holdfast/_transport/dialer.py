@@ -10,11 +10,11 @@ from typing import Final
 
 from holdfast._transport import confinement
 from holdfast._transport.api_keys import source_of
-from holdfast._transport.blocking_connection import BlockingConnection
 from holdfast._transport.diagnosis import why_not_connected, why_not_greeted
 from holdfast._transport.dialing import Attempt, DialPlan
 from holdfast._transport.logins import Logins, is_about_key
 from holdfast._transport.opening import current_context
+from holdfast._transport.threaded.connection import BlockingConnection
 from holdfast._transport.url import Address
 from holdfast.core._stalls import RESULT_MS, Probe, Stalls
 from holdfast.core.client import ClientCore
@@ -23,7 +23,7 @@ from holdfast.errors import BadMessage, HoldfastError, Throttled, Unauthenticate
 from holdfast.protocol.frames import UNREADABLE, encode
 from holdfast.protocol.limits import PROTOCOL_VERSION
 from holdfast.protocol.messages import Hello, Msg, Role, Welcome, decode_refusal, decode_welcome
-from holdfast.protocol.tls import ClientTls, trust_of
+from holdfast.protocol.security.tls import ClientTls, trust_of
 
 RETRY_REFUSED_S: Final = 10.0
 """The pause before reconnecting after the API key was rejected.

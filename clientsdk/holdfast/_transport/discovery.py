@@ -17,7 +17,7 @@ import msgspec
 
 from holdfast.protocol.frames import UNREADABLE
 from holdfast.protocol.redact import redacted
-from holdfast.protocol.typed import variable
+from holdfast.protocol.text.values import variable
 
 
 class Credentials(msgspec.Struct, frozen=True):

@@ -9,8 +9,8 @@ from collections.abc import Callable
 from typing import Final, TypeVar
 
 from holdfast._util.fork import delaying_forks
+from holdfast.protocol.security.tls import Trust
 from holdfast.protocol.stream import open_connection, open_socket
-from holdfast.protocol.tls import Trust
 
 TLS_SETUP: Final = "the setup of TLS"
 

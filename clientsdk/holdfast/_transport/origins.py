@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, ClassVar, Final, Literal, Protocol
 
 from holdfast._transport.url import Address
 from holdfast.protocol.process_info import ProcessInfo, local_process
-from holdfast.protocol.tls import ClientTls, Trust, trust_of
+from holdfast.protocol.security.tls import ClientTls, Trust, trust_of
 
 from . import confinement
 from .confinement import Confinement

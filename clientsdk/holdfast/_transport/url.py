@@ -16,10 +16,10 @@ from holdfast._transport.api_keys import FileKey, follow_file, key_of_file  # no
 from holdfast._transport.discovery import Credentials, clusters_here
 from holdfast._util.arguments import warn
 from holdfast.errors import InvalidArgument
-from holdfast.protocol.addresses import SET_BY_KUBERNETES, typed_address
-from holdfast.protocol.keys import split_key, typed_key
 from holdfast.protocol.redact import has_key, quoted
-from holdfast.protocol.typed import cleaned, typed_path, variable
+from holdfast.protocol.security.api_keys import split_key, typed_key
+from holdfast.protocol.text.addresses import SET_BY_KUBERNETES, typed_address
+from holdfast.protocol.text.values import cleaned, typed_path, variable
 
 PORT_DEFAULT: Final = 8420
 SOCKET_PATH_BYTES_MAX: Final = 107

@@ -13,7 +13,7 @@ from importlib.machinery import EXTENSION_SUFFIXES, SOURCE_SUFFIXES, FileFinder,
 from types import ModuleType
 from typing import Final
 
-from holdfast.protocol.typed import typed_flag, variable
+from holdfast.protocol.text.values import typed_flag, variable
 
 PURE_VARIABLE: Final = "HOLDFAST_PURE_PYTHON"
 """The environment variable that makes this process run the sources, if it is set to any non-empty value."""

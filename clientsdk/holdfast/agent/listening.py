@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Final, Self
 
 from holdfast.errors import InvalidArgument, Unavailable
-from holdfast.protocol.typed import variable
+from holdfast.protocol.text.values import variable
 from holdfast.servers.connections import BACKLOG
 
 from .callers import caller_of

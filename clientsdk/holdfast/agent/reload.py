@@ -30,7 +30,7 @@ SIGNALS: Final = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP)
 """The signals that the agent handles."""
 SETTLE_S: Final = 5.0
 """The longest time that a reload waits for pending responses from the service."""
-_IMPORTS: Final = "import holdfast.cli.agent, holdfast.agent.reload"
+_IMPORTS: Final = "import holdfast.cli.commands.agent, holdfast.agent.reload"
 _SHARED_MEMORY: Final = "/dev/shm"  # noqa: S108 - only unnamed files are created there
 _MAIN: Final = "import sys; from holdfast.cli import main; sys.exit(main())"
 

@@ -36,7 +36,6 @@ from holdfast.errors import (
 )
 from holdfast.protocol.errors import Code
 from holdfast.protocol.frames import UNREADABLE, encode
-from holdfast.protocol.keys import split_key
 from holdfast.protocol.limits import (
     CONNECTIONS_MAX,
     CONNECTIONS_PER_ADDRESS_MAX,
@@ -44,8 +43,9 @@ from holdfast.protocol.limits import (
     PROTOCOL_VERSION,
 )
 from holdfast.protocol.messages import Hello, Msg, Role, Welcome, decode_hello, decode_refusal
+from holdfast.protocol.security.api_keys import split_key
+from holdfast.protocol.security.tls import ClientTls, trust_of
 from holdfast.protocol.stream import HEADER_BYTES, Splitter, pack
-from holdfast.protocol.tls import ClientTls, trust_of
 from holdfast.servers.connections import HELLO_TIMEOUT_S, Acceptor, AddressLimit
 
 from .callers import Caller, CallerEnded, caller_of, is_memory_gone, memory_of, pidfd_of

@@ -17,10 +17,10 @@ from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapProp
 
 from holdfast.core.trace import TraceContext
 from holdfast.otel import context_of, end_span
-from holdfast.protocol.addresses import split_address
 from holdfast.protocol.frames import Reason
-from holdfast.protocol.keys import split_key
-from holdfast.protocol.tls import Certificates, TlsFiles, TlsUnusable, watch_certificates
+from holdfast.protocol.security.api_keys import split_key
+from holdfast.protocol.security.tls import Certificates, TlsFiles, TlsUnusable, watch_certificates
+from holdfast.protocol.text.addresses import split_address
 from holdfast.servers.expiry import Source, warn_of_expiry
 from holdfast.servers.settings import SettingError
 from holdfast.servers.startup import cannot_listen, require_plaintext

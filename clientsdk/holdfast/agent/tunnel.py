@@ -15,8 +15,8 @@ from holdfast._transport.url import Address
 from holdfast.errors import Unavailable
 from holdfast.protocol.limits import CLOSING_S
 from holdfast.protocol.messages import Msg
+from holdfast.protocol.security.tls import Trust
 from holdfast.protocol.stream import notice_silence, open_connection, pack
-from holdfast.protocol.tls import Trust
 
 T = TypeVar("T")
 

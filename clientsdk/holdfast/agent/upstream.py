@@ -11,7 +11,7 @@ from holdfast._transport.url import Address
 from holdfast.core.key_source import KeySource
 from holdfast.errors import HoldfastError, Throttled, Unauthenticated
 from holdfast.protocol.messages import Welcome
-from holdfast.protocol.tls import ClientTls
+from holdfast.protocol.security.tls import ClientTls
 
 from .gathering import Gathering
 from .key_client import DEFAULTS, Settings, Upstream

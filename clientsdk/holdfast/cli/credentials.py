@@ -11,9 +11,9 @@ import msgspec
 from holdfast._transport.discovery import Credentials, clusters_here
 from holdfast._transport.url import Address, key_of_environment, parse_url
 from holdfast.errors import InvalidArgument, Unauthenticated
-from holdfast.protocol.keys import typed_key
-from holdfast.protocol.tls import CA_VARIABLE
-from holdfast.protocol.typed import variable
+from holdfast.protocol.security.api_keys import typed_key
+from holdfast.protocol.security.tls import CA_VARIABLE
+from holdfast.protocol.text.values import variable
 
 from .exits import Exit, Stop
 

@@ -1,10 +1,10 @@
-"""Parses the durations and times of command-line options. ``holdfast.protocol.durations`` defines the formats."""
+"""Parses the durations and times of command-line options. ``holdfast.protocol.text.durations`` defines the formats."""
 
 from __future__ import annotations
 
 import typer
 
-from holdfast.protocol.durations import typed_moment_ms, typed_seconds
+from holdfast.protocol.text.durations import typed_moment_ms, typed_seconds
 
 
 def seconds(text: str, option: str | None = None) -> float:

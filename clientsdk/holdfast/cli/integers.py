@@ -6,7 +6,7 @@ from collections.abc import Callable
 
 import typer
 
-from holdfast.protocol.typed import INTEGER_MAX, typed_integer
+from holdfast.protocol.text.values import INTEGER_MAX, typed_integer
 
 
 def integer(least: int, most: int = INTEGER_MAX) -> Callable[[str | int], int]:

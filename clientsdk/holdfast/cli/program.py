@@ -14,22 +14,22 @@ import holdfast
 from holdfast.protocol.errors import HoldfastError
 from holdfast.protocol.redact import without_secrets
 
-from . import admin, contention, inspect, nodes, servers, tenants
-from .agent import agent
-from .backup import backup
-from .bench import bench
-from .certs import certs
-from .cluster import cluster
-from .deadlocks import deadlocks
+from .commands import admin, contention, inspect, nodes, servers, tenants
+from .commands.agent import agent
+from .commands.backup import backup
+from .commands.bench import bench
+from .commands.certs import certs
+from .commands.cluster import cluster
+from .commands.deadlocks import deadlocks
+from .commands.lock import lock
+from .commands.restore import restore
+from .commands.status import status
+from .commands.up import up
+from .commands.upgrade import upgrade
+from .commands.usage import usage
 from .exits import Exit, Signalled, Stop, Terminated, exit_of
-from .lock import lock
 from .output import note, prepare_output
-from .restore import restore
 from .separator import CommandRunner
-from .status import status
-from .up import up
-from .upgrade import upgrade
-from .usage import usage
 
 program = typer.Typer(
     name="holdfast",

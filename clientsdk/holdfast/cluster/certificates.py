@@ -1,6 +1,6 @@
 """Creates development CAs, and certificates signed by them for the servers and clients of one cluster.
 
-In production, any CA works that puts the names from ``holdfast.protocol.tls`` into the server certificates.
+In production, any CA works that puts the names from ``holdfast.protocol.security.tls`` into the server certificates.
 """
 
 from __future__ import annotations
@@ -19,9 +19,9 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
-from holdfast.protocol._pem import certificates_in, key_in, read_file
-from holdfast.protocol.addresses import typed_host
-from holdfast.protocol.tls import TlsUnusable, any_node_name, node_name, router_name
+from holdfast.protocol.security._pem import certificates_in, key_in, read_file
+from holdfast.protocol.security.tls import TlsUnusable, any_node_name, node_name, router_name
+from holdfast.protocol.text.addresses import typed_host
 
 AUTHORITY: Final = "authority"
 TENANT_AUTHORITY: Final = "tenant-authority"

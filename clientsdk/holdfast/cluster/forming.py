@@ -17,7 +17,7 @@ from holdfast.protocol._durable import sync_whole
 from holdfast.protocol.frames import UNREADABLE
 from holdfast.protocol.messages import NodeRecord
 from holdfast.protocol.redact import redacted
-from holdfast.protocol.typed import file_text
+from holdfast.protocol.text.values import file_text
 
 PORTS = range(20_000, 32_000)
 """The ports for nodes. They are below the ephemeral range, so the port of a stopped node stays free."""

@@ -15,10 +15,10 @@ from typing import Any, Self
 from holdfast._transport import confinement
 from holdfast._transport.url import Address
 from holdfast.admin import Connecting, connect
-from holdfast.protocol.addresses import join_address, split_address, typed_address
 from holdfast.protocol.errors import HoldfastError
 from holdfast.protocol.installation import install_command
-from holdfast.protocol.tls import CA_VARIABLE, client_context
+from holdfast.protocol.security.tls import CA_VARIABLE, client_context
+from holdfast.protocol.text.addresses import join_address, split_address, typed_address
 
 from .forming import ClusterError, Known, LocalNode, Shape, cluster_of, formed, free_ports, nodes_of, opened, save
 from .guardian_client import Guardian

@@ -20,9 +20,9 @@ from holdfast.protocol.errors import BadMessage, Unavailable
 from holdfast.protocol.frames import UNREADABLE, encode
 from holdfast.protocol.limits import PROTOCOL_VERSION
 from holdfast.protocol.messages import Hello, Msg, Role, decode_refusal
+from holdfast.protocol.security.tls import Trust, trust_of
 from holdfast.protocol.status import ClusterStatus, GroupStatus, NodeStatus, Percentiles, RouterStatus
 from holdfast.protocol.stream import Splitter, open_socket, pack
-from holdfast.protocol.tls import Trust, trust_of
 
 __all__ = ["ClusterStatus", "GroupStatus", "NodeStatus", "Percentiles", "RouterStatus", "fetch_status"]
 

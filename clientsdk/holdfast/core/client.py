@@ -17,7 +17,7 @@ from holdfast.protocol.frames import Kind, Options, Reason, decode_events
 from holdfast.protocol.limits import SLOTS
 from holdfast.protocol.messages import META_GROUP, GroupRole, Msg, SlotTable, decode_refusal, decode_roles, decode_table
 from holdfast.protocol.names import slot_of
-from holdfast.protocol.permissions import check_operations, kinds_allowed
+from holdfast.protocol.security.permissions import check_operations, kinds_allowed
 from holdfast.protocol.tenants import KeyRole, Principal
 
 from ._stalls import Stalls

@@ -26,8 +26,8 @@ import msgspec
 
 from holdfast._transport.url import key_of, parse_url
 from holdfast.errors import InvalidArgument
-from holdfast.protocol.addresses import join_address, typed_address
 from holdfast.protocol.redact import quoted, without_secrets
+from holdfast.protocol.text.addresses import join_address, typed_address
 
 from . import _sdk
 from ._http import HttpClient

@@ -9,7 +9,7 @@ import time
 from typing import Any, Final
 from urllib.parse import quote
 
-from holdfast.protocol.addresses import join_address
+from holdfast.protocol.text.addresses import join_address
 
 from ._keys import Bearer
 from ._results import LISTED_MAX, TTL_MS, TTL_S, Grant, RequestFailed

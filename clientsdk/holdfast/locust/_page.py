@@ -14,7 +14,7 @@ import flask
 from locust.argument_parser import default_args_dict, ui_extra_args_dict
 from locust.env import Environment
 
-from holdfast.protocol.typed import variable
+from holdfast.protocol.text.values import variable
 
 from ._operations import Operations
 from ._target import VARIABLES, interface_of, without_credentials

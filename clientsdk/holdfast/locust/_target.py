@@ -8,11 +8,11 @@ from functools import cache
 from typing import Final
 
 from holdfast.errors import InvalidArgument
-from holdfast.protocol._pem import as_file, joined
-from holdfast.protocol.addresses import is_loopback, typed_address
 from holdfast.protocol.redact import quoted, without_secrets
-from holdfast.protocol.tls import CA_VARIABLE, Certificates, TlsFiles, TlsUnusable, Trust
-from holdfast.protocol.typed import cleaned, typed_path, variable
+from holdfast.protocol.security._pem import as_file, joined
+from holdfast.protocol.security.tls import CA_VARIABLE, Certificates, TlsFiles, TlsUnusable, Trust
+from holdfast.protocol.text.addresses import is_loopback, typed_address
+from holdfast.protocol.text.values import cleaned, typed_path, variable
 
 CERTIFICATE: Final = "HOLDFAST_LOCUST_CERT"
 CERTIFICATE_KEY: Final = "HOLDFAST_LOCUST_CERT_KEY"

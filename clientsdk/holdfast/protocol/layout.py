@@ -10,7 +10,7 @@ from typing import Annotated, Final, Literal
 
 from msgspec import Meta, Struct
 
-from .cluster import JoinTokenInfo, Waiting
+from .admin.cluster import JoinTokenInfo, Waiting
 from .errors import InvalidArgument
 from .frames import decoder
 from .limits import MOVE_PAUSE_MS_DEFAULT, SLOTS

@@ -55,7 +55,7 @@ class Msg(enum.IntEnum):
     BEAT = 16
     """The meta group's leader to routers, every second: :class:`Beat`."""
     ADMIN = 17
-    """SDK to router: :class:`holdfast.protocol.administration.AdminCall`. The response has the request's result."""
+    """SDK to router: :class:`holdfast.protocol.admin.requests.AdminCall`. The response has the request's result."""
     USE = 20
     """Node to balancer: a group's use of its quota shares, which this package does not interpret."""
     WATCH = 18
@@ -94,7 +94,7 @@ class Msg(enum.IntEnum):
     """Router to an SDK that has sent WAITS: :class:`holdfast.protocol.deadlocks.DeadlockNotice`."""
     BACKUP = 32
     """Router to a node that supports level 5: a request for a snapshot. The response is also a BACKUP
-    (``holdfast.protocol.backup``)."""
+    (``holdfast.protocol.admin.backup``)."""
     JOIN = 33
     """Newcomer to any node, and that node to the meta group's leader, instead of HELLO. The response is also a JOIN.
     This package interprets neither."""
@@ -170,7 +170,7 @@ class Welcome(Struct, array_like=True):
     node: int = 0
     identity: str = ""
     signing_key: bytes = b""
-    """The tenant's key for signing LockIDs (``holdfast.protocol.signing``). Only SDKs receive it."""
+    """The tenant's key for signing LockIDs (``holdfast.protocol.security.signing``). Only SDKs receive it."""
     role: str = ""
     """The role of the client's key. With ``prefix``, it determines the client's permissions."""
     prefix: str = ""

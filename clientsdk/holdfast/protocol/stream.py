@@ -32,7 +32,7 @@ from holdfast.protocol.limits import (
     UNFINISHED_S,
 )
 from holdfast.protocol.messages import Msg, refusal_of
-from holdfast.protocol.tls import ALPN
+from holdfast.protocol.security.tls import ALPN
 
 _HEADER: Final = struct.Struct("<IBHI")
 HEADER_BYTES: Final = _HEADER.size

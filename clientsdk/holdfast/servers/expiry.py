@@ -10,9 +10,9 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import Final
 
-from holdfast.protocol._pem import Certificate, certificates_in, read_file
 from holdfast.protocol.limits import TLS_LOOK_S
-from holdfast.protocol.tls import Reloading, TlsUnusable
+from holdfast.protocol.security._pem import Certificate, certificates_in, read_file
+from holdfast.protocol.security.tls import Reloading, TlsUnusable
 
 WARN_DAYS: Final = 30
 REPEAT: Final = datetime.timedelta(days=1)

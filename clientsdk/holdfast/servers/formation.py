@@ -8,11 +8,11 @@ from typing import TypeVar
 
 import msgspec
 
-from holdfast.protocol.addresses import split_address
 from holdfast.protocol.frames import UNREADABLE
 from holdfast.protocol.messages import GroupRecord, NodeRecord
 from holdfast.protocol.redact import redacted
-from holdfast.protocol.typed import file_text
+from holdfast.protocol.text.addresses import split_address
+from holdfast.protocol.text.values import file_text
 
 
 class FormationError(Exception):

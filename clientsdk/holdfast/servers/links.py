@@ -12,13 +12,13 @@ import ssl
 from collections.abc import Callable, Sequence
 from typing import Final
 
-from holdfast.protocol.addresses import join_address, split_address
 from holdfast.protocol.errors import BadMessage, HoldfastError, WrongCluster
 from holdfast.protocol.frames import UNREADABLE, encode
 from holdfast.protocol.limits import LINK_DIAL_S, LINK_DIAL_S_MAX, LINK_RETRY_S_MAX, LINK_RETRY_S_MIN
 from holdfast.protocol.messages import Hello, Msg, Welcome, decode_refusal, decode_welcome
+from holdfast.protocol.security.tls import LinkTls
 from holdfast.protocol.stream import Connection
-from holdfast.protocol.tls import LinkTls
+from holdfast.protocol.text.addresses import join_address, split_address
 from holdfast.servers.logs import LogThrottle
 
 _NAME_MISMATCH: Final = 62

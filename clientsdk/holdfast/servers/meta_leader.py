@@ -11,7 +11,6 @@ from typing import Final
 
 import msgspec
 
-from holdfast.protocol.addresses import is_loopback, split_address
 from holdfast.protocol.changes import Change, Changed
 from holdfast.protocol.errors import Forbidden, Unauthenticated, Unavailable, WrongCluster
 from holdfast.protocol.frames import Kind, OperationBatch, Options, Stamped, decode_answer_list, encode
@@ -23,7 +22,8 @@ from holdfast.protocol.messages import (
     decode_meta,
     decode_roles,
 )
-from holdfast.protocol.tls import Certificates
+from holdfast.protocol.security.tls import Certificates
+from holdfast.protocol.text.addresses import is_loopback, split_address
 
 from .address_book import decode_addresses
 from .formation import FormationFile

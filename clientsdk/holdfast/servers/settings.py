@@ -20,11 +20,7 @@ from urllib.parse import unquote, urlsplit
 
 import msgspec
 
-from holdfast.protocol.addresses import SET_BY_KUBERNETES, join_address, typed_address, typed_addresses, typed_origin
 from holdfast.protocol.agent import IDLE_LOCKS, MAX_HOLD_MS_DEFAULT, MAX_HOLD_MS_MAX
-from holdfast.protocol.characters import PYTHONS
-from holdfast.protocol.durations import typed_seconds
-from holdfast.protocol.join_tokens import parse_join_token
 from holdfast.protocol.limits import (
     CONNECTIONS_MAX,
     CONNECTIONS_PER_ADDRESS_MAX,
@@ -35,7 +31,17 @@ from holdfast.protocol.limits import (
     TRACES_PER_SECOND,
 )
 from holdfast.protocol.redact import REDACTED, has_key, quoted, without_secrets
-from holdfast.protocol.typed import cleaned, file_text, typed_flag, typed_integer, typed_path
+from holdfast.protocol.security.join_tokens import parse_join_token
+from holdfast.protocol.text.addresses import (
+    SET_BY_KUBERNETES,
+    join_address,
+    typed_address,
+    typed_addresses,
+    typed_origin,
+)
+from holdfast.protocol.text.characters import PYTHONS
+from holdfast.protocol.text.durations import typed_seconds
+from holdfast.protocol.text.values import cleaned, file_text, typed_flag, typed_integer, typed_path
 from holdfast.protocol.zones import check_zone
 
 NODE, ROUTER, AGENT = SERVERS = ("node", "router", "agent")

@@ -5,7 +5,7 @@ from __future__ import annotations
 import socket
 from contextlib import suppress
 
-from holdfast.protocol.addresses import check_plaintext, split_address
+from holdfast.protocol.text.addresses import check_plaintext, split_address
 
 from .settings import SettingError
 

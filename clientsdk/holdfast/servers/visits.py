@@ -10,8 +10,8 @@ from holdfast.protocol.frames import UNREADABLE, encode
 from holdfast.protocol.levels import KNOWN
 from holdfast.protocol.limits import PROTOCOL_VERSION
 from holdfast.protocol.messages import Hello, Msg, Role, Welcome, decode_refusal, decode_welcome
+from holdfast.protocol.security.tls import Certificates, LinkTls
 from holdfast.protocol.stream import Connection
-from holdfast.protocol.tls import Certificates, LinkTls
 
 from .address_book import VERSION_MAX
 from .formation import FormationFile

@@ -8,7 +8,7 @@ from typing import Any, Final
 
 from holdfast._client.client import Client
 from holdfast._sync.process import ProcessClient
-from holdfast._transport.agent_tasks import LinkWithAgent
+from holdfast._transport.agent.aio import LinkWithAgent
 from holdfast._transport.aio import Link
 from holdfast._transport.base import Connector
 from holdfast._transport.confinement import held_elsewhere

@@ -16,10 +16,10 @@ from holdfast._client.recipes.claims import History
 from holdfast._sync.process import ProcessClient, ThreadLink
 from holdfast._transport import confinement
 from holdfast._transport.aio import Link
-from holdfast._transport.blocking import BlockingLink
 from holdfast._transport.confinement import NO_KEY, NOWHERE
 from holdfast._transport.origins import Origin, Way
 from holdfast._transport.reporting import add_reporter
+from holdfast._transport.threaded.transport import BlockingLink
 from holdfast.errors import HoldfastError
 
 from ._parking import ParkedTaskClient, ParkedThreadClient, renews_locks

@@ -12,8 +12,8 @@ from typing import Any, Final, TypeVar
 
 from holdfast._transport.aio import Link
 from holdfast._transport.base import log
-from holdfast._transport.blocking import BlockingLink, call_program
-from holdfast._transport.blocking_call import BlockingCall
+from holdfast._transport.threaded.call import BlockingCall
+from holdfast._transport.threaded.transport import BlockingLink, call_program
 from holdfast._util.introspection import has_ready_callbacks
 from holdfast.core.runtime import fail, settle
 from holdfast.protocol.stream import turn_end

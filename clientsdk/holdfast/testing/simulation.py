@@ -21,9 +21,9 @@ import holdfast
 import holdfast.sync
 from holdfast._client.lock import Lock
 from holdfast._transport.aio import Link
-from holdfast._transport.blocking import BlockingLink
 from holdfast._transport.confinement import NO_KEY, NOWHERE, Confinement
 from holdfast._transport.origins import Origin, all_origins
+from holdfast._transport.threaded.transport import BlockingLink
 from holdfast._util.arguments import Seconds
 from holdfast._util.clock import boottime_ms
 from holdfast.errors import InvalidArgument

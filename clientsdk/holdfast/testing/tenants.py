@@ -18,7 +18,7 @@ from holdfast._transport.confinement import Confinement
 from holdfast._transport.url import parse_url
 from holdfast.cluster import ClusterError, LocalCluster, Shape
 from holdfast.protocol.installation import install_command
-from holdfast.protocol.tls import client_context
+from holdfast.protocol.security.tls import client_context
 
 from ._isolation import Scope, isolation
 

@@ -6,14 +6,14 @@ import asyncio
 from collections.abc import Awaitable, Callable, Coroutine
 from typing import Any, Final, Protocol
 
-from holdfast.protocol.administration import LOOKS, AdminCall, AdminResult, ClusterHealth, ClusterLevel, decode_call
-from holdfast.protocol.backup import BackupRequest, BackupResult
+from holdfast.protocol.admin.backup import BackupRequest, BackupResult
+from holdfast.protocol.admin.requests import LOOKS, AdminCall, AdminResult, ClusterHealth, ClusterLevel, decode_call
 from holdfast.protocol.changes import Note
 from holdfast.protocol.deadlocks import DeadlockInfo
 from holdfast.protocol.errors import Code, HoldfastError, Throttled, Unavailable
 from holdfast.protocol.frames import UNREADABLE, Kind, OperationBatch, Status, decode_answers, encode
 from holdfast.protocol.messages import META_GROUP, GroupRole, Msg, Refusal, refusal_of
-from holdfast.protocol.permissions import takes_from_others
+from holdfast.protocol.security.permissions import takes_from_others
 from holdfast.protocol.stream import Connection
 from holdfast.protocol.tenants import Principal
 

@@ -4,8 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from holdfast.protocol.administration import Done
-from holdfast.protocol.backup import (
+from holdfast.protocol.admin.backup import (
     AUDIT_ACTION,
     BackupRequest,
     BackupResult,
@@ -14,9 +13,10 @@ from holdfast.protocol.backup import (
     ReadSnapshot,
     StartBackup,
 )
+from holdfast.protocol.admin.requests import Done
 from holdfast.protocol.changes import Note
 from holdfast.protocol.errors import Forbidden
-from holdfast.protocol.permissions import check_permission
+from holdfast.protocol.security.permissions import check_permission
 from holdfast.protocol.tenants import OPERATOR, KeyRole, Principal
 
 from ..meta.client import MetadataClient

@@ -9,16 +9,16 @@ from functools import partial
 from msgspec.structs import asdict
 
 from holdfast.protocol import changes
-from holdfast.protocol.administration import AdminResult, Done
+from holdfast.protocol.admin.cluster import ClusterRequest, CreateJoinToken, JoinTokenMade, SetCluster, ShowCluster
+from holdfast.protocol.admin.requests import AdminResult, Done
 from holdfast.protocol.changes import Action, Changed
-from holdfast.protocol.cluster import ClusterRequest, CreateJoinToken, JoinTokenMade, SetCluster, ShowCluster
 from holdfast.protocol.errors import Conflict, InvalidArgument, Unavailable
-from holdfast.protocol.join_tokens import new_join_token
 from holdfast.protocol.layout import check_replica_count
 from holdfast.protocol.levels import HARDENED
 from holdfast.protocol.limits import JOIN_TTL_MS_MAX, JOIN_TTL_MS_MIN
 from holdfast.protocol.messages import META_GROUP, GroupRole
-from holdfast.protocol.permissions import check_permission
+from holdfast.protocol.security.join_tokens import new_join_token
+from holdfast.protocol.security.permissions import check_permission
 from holdfast.protocol.tenants import KeyRole, Principal
 from holdfast.protocol.zones import check_zone
 

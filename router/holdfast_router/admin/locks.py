@@ -18,7 +18,7 @@ from typing import Final, TypeVar
 
 from msgspec.structs import replace
 
-from holdfast.protocol.administration import (
+from holdfast.protocol.admin.requests import (
     BreakLock,
     ContendedList,
     ContendedLock,
@@ -67,11 +67,11 @@ from holdfast.protocol.frames import (
     WaiterView,
 )
 from holdfast.protocol.limits import LIST_PAGE_MAX, REASON_BYTES_MAX, SESSION_ID_BYTES
-from holdfast.protocol.metadata import metadata_fields
 from holdfast.protocol.names import check_name
 from holdfast.protocol.process_info import unpack_process
 from holdfast.protocol.redis_keys import FOREVER, TYPE_NAMES
 from holdfast.protocol.tenants import Principal, Tenant
+from holdfast.protocol.text.metadata import metadata_fields
 
 from ..admission.limiter import AdminLimiter
 from ..conversions import Conversions

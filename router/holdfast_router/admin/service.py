@@ -13,15 +13,14 @@ from typing import Any, Final, get_args
 
 import msgspec
 
-from holdfast.protocol import administration as asked
 from holdfast.protocol import changes
-from holdfast.protocol.admin_input import check_action, understood
-from holdfast.protocol.administration import AdminRequest, AdminResult, Done, KeyMade, TenantInfo, info_of, key_info
+from holdfast.protocol.admin import requests as asked
+from holdfast.protocol.admin.cluster import ClusterRequest, ShowCluster
+from holdfast.protocol.admin.requests import AdminRequest, AdminResult, Done, KeyMade, TenantInfo, info_of, key_info
+from holdfast.protocol.admin.validation import check_action, understood
 from holdfast.protocol.changes import CHANGE_ID_BYTES, Action, AuditFilter, Changed, json_of
-from holdfast.protocol.cluster import ClusterRequest, ShowCluster
 from holdfast.protocol.deadlocks import DeadlockInfo
 from holdfast.protocol.errors import Conflict, Forbidden, HoldfastError, InvalidArgument, NotFound, Overloaded
-from holdfast.protocol.keys import new_key
 from holdfast.protocol.limits import (
     AUDIT_FILTER_CHARS_MAX,
     AUDIT_PAGE_MAX,
@@ -31,7 +30,8 @@ from holdfast.protocol.limits import (
     LIST_PAGE_MAX,
     QUOTA_MAX,
 )
-from holdfast.protocol.permissions import check_permission
+from holdfast.protocol.security.api_keys import new_key
+from holdfast.protocol.security.permissions import check_permission
 from holdfast.protocol.tenants import OPERATOR, PLANS, ApiKey, KeyRole, Plan, Principal, Quotas, Tenant
 from holdfast.protocol.usage import TENANTS_PER_READ_MAX
 

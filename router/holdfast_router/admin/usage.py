@@ -10,7 +10,7 @@ from typing import Any, Final, NamedTuple, TypeVar
 
 import msgspec
 
-from holdfast.protocol.administration import AddressUse, KeyUsage, Percentiles, QuotaUse, TenantUsage
+from holdfast.protocol.admin.requests import AddressUse, KeyUsage, Percentiles, QuotaUse, TenantUsage
 from holdfast.protocol.errors import Conflict, HoldfastError, Unavailable
 from holdfast.protocol.frames import DURATION_BUCKETS, Kind, Reason, Totals
 from holdfast.protocol.levels import COORDINATING, HARDENED

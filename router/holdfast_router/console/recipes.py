@@ -8,7 +8,7 @@ from typing import Final, Literal
 from msgspec import Struct
 from msgspec.structs import replace
 
-from holdfast.protocol.administration import LockDetail
+from holdfast.protocol.admin.requests import LockDetail
 
 Recipe = Literal["jobs", "queues", "elections"]
 

@@ -17,9 +17,9 @@ from starlette.exceptions import HTTPException
 from starlette.responses import RedirectResponse, Response
 from starlette.types import ASGIApp
 
-from holdfast.protocol import administration as admin
-from holdfast.protocol.administration import TenantInfo, info_of
-from holdfast.protocol.cluster import ShowCluster
+from holdfast.protocol.admin import requests as admin
+from holdfast.protocol.admin.cluster import ShowCluster
+from holdfast.protocol.admin.requests import TenantInfo, info_of
 from holdfast.protocol.errors import Forbidden, Throttled
 from holdfast.protocol.limits import LIST_PAGE_MAX
 from holdfast.protocol.messages import META_GROUP

@@ -15,7 +15,7 @@ from msgspec import Struct
 
 from holdfast.protocol.errors import Forbidden, Unauthenticated
 from holdfast.protocol.frames import UNREADABLE, decoder, encode
-from holdfast.protocol.signing import signed, verified
+from holdfast.protocol.security.signing import signed, verified
 from holdfast.protocol.tenants import Principal
 
 from ..http.request import Request

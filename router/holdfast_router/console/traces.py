@@ -11,7 +11,7 @@ from typing import Annotated, Final, Literal
 from msgspec import Meta, Struct
 from msgspec.structs import replace
 
-from holdfast.protocol.administration import Whole
+from holdfast.protocol.admin.requests import Whole
 from holdfast.protocol.frames import encode
 from holdfast.protocol.limits import NAME_BYTES_MAX
 from holdfast.protocol.relay import PAYLOAD_BYTES_MAX

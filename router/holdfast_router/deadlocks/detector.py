@@ -25,8 +25,8 @@ from holdfast.protocol.errors import BadMessage, HoldfastError, TooLarge
 from holdfast.protocol.frames import UNREADABLE, Kind, LockView, Mode, WaiterView, encode
 from holdfast.protocol.levels import COORDINATING
 from holdfast.protocol.messages import GroupRole, Msg, refusal_of
-from holdfast.protocol.permissions import check_permission, check_tenant
 from holdfast.protocol.process_info import unpack_process
+from holdfast.protocol.security.permissions import check_permission, check_tenant
 from holdfast.protocol.tenants import KeyRole
 
 from ..meta.client import InternalClient, detail_of, read_lock

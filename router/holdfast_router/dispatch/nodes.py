@@ -34,8 +34,8 @@ from holdfast.protocol.messages import (
     decode_refusal,
     decode_roles,
 )
+from holdfast.protocol.security.tls import Certificates
 from holdfast.protocol.stream import Connection
-from holdfast.protocol.tls import Certificates
 from holdfast.servers._tunnels import Tunnels
 from holdfast.servers.address_book import AddressBook, decode_addresses
 from holdfast.servers.formation import FormationFile

@@ -9,7 +9,7 @@ from contextlib import closing
 from typing import Final
 
 from holdfast.protocol.limits import LINK_DIAL_S_MAX
-from holdfast.protocol.tls import Certificates
+from holdfast.protocol.security.tls import Certificates
 from holdfast.servers.formation import FormationFile
 from holdfast.servers.links import resolve_all
 from holdfast.servers.logs import LogThrottle

@@ -7,9 +7,9 @@ from typing import Any
 
 import msgspec
 
-from holdfast.protocol import administration as asked
+from holdfast.protocol.admin import requests as asked
+from holdfast.protocol.admin.cluster import CreateJoinToken, SetCluster, ShowCluster
 from holdfast.protocol.changes import DeleteTenant, RemoveNode, ResumeTenant, RevokeJoinToken, RevokeKey, SuspendTenant
-from holdfast.protocol.cluster import CreateJoinToken, SetCluster, ShowCluster
 from holdfast.v1 import admin_pb2 as pb
 
 from ..operations import Caller, Operations

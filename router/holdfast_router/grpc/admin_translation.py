@@ -9,10 +9,10 @@ from google.protobuf.struct_pb2 import Struct
 from google.protobuf.timestamp_pb2 import Timestamp
 
 from holdfast.errors import InvalidArgument
-from holdfast.protocol import administration as asked
+from holdfast.protocol.admin import requests as asked
 from holdfast.protocol.deadlocks import DeadlockInfo
-from holdfast.protocol.metadata import metadata_bytes
 from holdfast.protocol.tenants import KeyRole, Quotas, TenantState
+from holdfast.protocol.text.metadata import metadata_bytes
 from holdfast.v1 import admin_pb2 as pb
 from holdfast.v1 import types_pb2 as tpb
 

@@ -9,7 +9,7 @@ from typing import Any
 from google.protobuf.timestamp_pb2 import Timestamp
 from msgspec.structs import replace
 
-from holdfast.protocol.metadata import metadata_bytes
+from holdfast.protocol.text.metadata import metadata_bytes
 from holdfast.v1 import recipes_pb2 as pb
 
 from ..operations import Caller, Operations

@@ -7,10 +7,10 @@ from typing import Final
 
 import grpc
 
-from holdfast.protocol._pem import joined
-from holdfast.protocol.addresses import join_address
 from holdfast.protocol.limits import CONNECTIONS_MAX
-from holdfast.protocol.tls import Certificates, Material, TlsUnusable
+from holdfast.protocol.security._pem import joined
+from holdfast.protocol.security.tls import Certificates, Material, TlsUnusable
+from holdfast.protocol.text.addresses import join_address
 from holdfast.servers.connections import AddressLimit
 
 from ..meta.directory import Directory

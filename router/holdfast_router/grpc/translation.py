@@ -11,8 +11,8 @@ from google.protobuf.duration_pb2 import Duration
 
 from holdfast.errors import InvalidArgument
 from holdfast.protocol.frames import Reason
-from holdfast.protocol.metadata import metadata_bytes
 from holdfast.protocol.process_info import ProcessInfo
+from holdfast.protocol.text.metadata import metadata_bytes
 from holdfast.v1 import locks_pb2 as pb
 from holdfast.v1 import sessions_pb2 as spb
 from holdfast.v1 import types_pb2 as tpb

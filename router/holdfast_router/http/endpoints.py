@@ -12,7 +12,7 @@ from msgspec import UNSET, Struct, UnsetType
 from holdfast import errors
 from holdfast.errors import HoldfastError
 from holdfast.fencing import TokenTooOld
-from holdfast.protocol.administration import LOOKS, AdminRequest
+from holdfast.protocol.admin.requests import LOOKS, AdminRequest
 from holdfast.protocol.errors import Conflict, Forbidden, NotFound, Throttled
 
 from ..operations import Caller, Operations

@@ -9,7 +9,7 @@ from typing import Any, get_args
 import msgspec
 
 from holdfast.errors import HoldfastError
-from holdfast.protocol.administration import AdminRequest, AdminResult
+from holdfast.protocol.admin.requests import AdminRequest, AdminResult
 from holdfast.protocol.process_info import HEADER, LIST_PATTERN
 
 from ..operations.error_statuses import PROBLEMS, problem_of_kind

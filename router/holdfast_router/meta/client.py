@@ -44,11 +44,11 @@ from holdfast.protocol.frames import (
     decode_answers,
     encode,
 )
-from holdfast.protocol.labels import check_undisputed
 from holdfast.protocol.levels import DISTRIBUTED, HARDENED
 from holdfast.protocol.messages import META_GROUP, GroupRole, Msg
 from holdfast.protocol.redact import without_secrets
 from holdfast.protocol.tenants import Principal
+from holdfast.protocol.text.labels import check_undisputed
 
 from ..dispatch.records import Outcome, PendingBatch
 from .directory import Directory

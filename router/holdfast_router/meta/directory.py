@@ -29,10 +29,10 @@ from holdfast.protocol.errors import (
     Unauthenticated,
     Unavailable,
 )
-from holdfast.protocol.keys import DIGEST_BYTES, SALT_BYTES, SECRET_CHARS, is_secret_of, split_key
 from holdfast.protocol.limits import FAILED_LOGINS_BURST, KEYS_MAX, META_SILENCE_S
 from holdfast.protocol.messages import NO_NEW_WORK, Beat, MetaDelta, MetaRecord
 from holdfast.protocol.names import slot_of
+from holdfast.protocol.security.api_keys import DIGEST_BYTES, SALT_BYTES, SECRET_CHARS, is_secret_of, split_key
 from holdfast.protocol.tenants import OPERATOR, ApiKey, KeyRole, Principal, Quotas, Tenant, TenantState
 from holdfast.servers.connections import FailedLogins
 

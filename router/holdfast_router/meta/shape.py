@@ -13,7 +13,7 @@ from typing import Final
 
 import msgspec
 
-from holdfast.protocol.cluster import ClusterInfo, GroupInfo, NodeInfo, Waiting, WantedInfo
+from holdfast.protocol.admin.cluster import ClusterInfo, GroupInfo, NodeInfo, Waiting, WantedInfo
 from holdfast.protocol.layout import ControllerView, GroupLayout, Layout, genesis_layout
 from holdfast.protocol.levels import HARDENED, OLDEST
 from holdfast.protocol.messages import META_GROUP, MetaRecord, owners_of

@@ -5,7 +5,7 @@ from __future__ import annotations
 import time
 from typing import Final
 
-from holdfast.protocol.backup import (
+from holdfast.protocol.admin.backup import (
     BackupStarted,
     HoldMoves,
     MovesHeld,

@@ -8,7 +8,7 @@ from typing import Final
 
 import msgspec
 
-from holdfast.protocol.administration import ClusterLevel
+from holdfast.protocol.admin.requests import ClusterLevel
 from holdfast.protocol.errors import Code, Conflict, HoldfastError, OutcomeUnknown, Unavailable
 from holdfast.protocol.frames import encode
 from holdfast.protocol.levels import NEWEST, OLDEST

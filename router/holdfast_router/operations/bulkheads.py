@@ -11,9 +11,9 @@ from typing import Final, TypeVar
 from msgspec import Struct
 
 from holdfast.errors import HoldfastError, InvalidArgument, InvalidLockID
-from holdfast.protocol.lockid import parse_lock_id
 from holdfast.protocol.messages import SlotTable
 from holdfast.protocol.names import slot_of, tag_of
+from holdfast.protocol.security.lockid import parse_lock_id
 
 from ..admission.limiter import FIRST_SPARE_LANE, NO_GROUP
 from ..admission.priority import PriorityBudgets

@@ -24,8 +24,8 @@ from holdfast.protocol.frames import Kind, LockView, Options, Status
 from holdfast.protocol.levels import HARDENED
 from holdfast.protocol.limits import KEY_TTL_MS_MAX, METADATA_BYTES_MAX
 from holdfast.protocol.names import check_name
-from holdfast.protocol.permissions import check_permission
 from holdfast.protocol.redis_keys import FOREVER, KeyType, KeyView, key_digest, key_view
+from holdfast.protocol.security.permissions import check_permission
 from holdfast.protocol.tenants import KeyRole, Quotas
 
 from .callers import Caller

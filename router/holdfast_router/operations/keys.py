@@ -20,8 +20,8 @@ from holdfast.protocol.errors import Throttled
 from holdfast.protocol.frames import Kind, LockPage, LockView, Options, Status
 from holdfast.protocol.limits import KEY_TTL_MS_MAX, LIST_PAGE_MAX, SLOTS
 from holdfast.protocol.names import slot_of
-from holdfast.protocol.permissions import check_permission
 from holdfast.protocol.redis_keys import KeyType, key_view
+from holdfast.protocol.security.permissions import check_permission
 from holdfast.protocol.tenants import KeyRole, Quotas
 
 from .._turns import Turns

@@ -32,9 +32,9 @@ from holdfast.protocol.frames import (
 )
 from holdfast.protocol.levels import COORDINATING, HARDENED, is_lifted
 from holdfast.protocol.limits import TTL_MS_MAX
-from holdfast.protocol.lockid import LockID, parse_lock_id
 from holdfast.protocol.names import check_name
-from holdfast.protocol.permissions import check_permission
+from holdfast.protocol.security.lockid import LockID, parse_lock_id
+from holdfast.protocol.security.permissions import check_permission
 from holdfast.protocol.tenants import KeyRole
 
 from ..conversions import Conversions

@@ -28,10 +28,10 @@ from holdfast.core.lock import Hold
 from holdfast.errors import HoldfastError, LockLost, NotHeld, Unavailable, after_a_change
 from holdfast.protocol.frames import Kind, LockView, Options, Reason
 from holdfast.protocol.levels import HARDENED
-from holdfast.protocol.metadata import metadata_fields
 from holdfast.protocol.names import check_name
-from holdfast.protocol.permissions import check_permission
+from holdfast.protocol.security.permissions import check_permission
 from holdfast.protocol.tenants import KeyRole
+from holdfast.protocol.text.metadata import metadata_fields
 
 from . import recipe_requests as op
 from .callers import Caller

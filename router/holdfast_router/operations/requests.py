@@ -23,9 +23,9 @@ from holdfast.protocol.limits import (
     TTL_MS_MAX,
     TTL_MS_MIN,
 )
-from holdfast.protocol.metadata import metadata_fields
 from holdfast.protocol.process_info import ProcessInfo, unpack_process
 from holdfast.protocol.redis_keys import FOREVER, TYPE_NAMES
+from holdfast.protocol.text.metadata import metadata_fields
 
 LONG_POLL_MS_MAX = 300_000
 """The longest time that one request may wait for a lock. A client that wants to wait longer sends another request."""

@@ -18,12 +18,12 @@ from holdfast._util.clock import boottime_ms
 from holdfast.core.client import ClientCore
 from holdfast.core.watch import Watch as CoreWatch
 from holdfast.errors import HoldfastError, NotHeld, after_a_change
-from holdfast.protocol.administration import LOOKS, AdminRequest, AdminResult, BreakLock
+from holdfast.protocol.admin.requests import LOOKS, AdminRequest, AdminResult, BreakLock
 from holdfast.protocol.changes import CHANGE_ID_BYTES
 from holdfast.protocol.errors import NotFound
 from holdfast.protocol.frames import encode
 from holdfast.protocol.messages import GroupRole, Refusal, SlotTable, refusal_of
-from holdfast.protocol.permissions import check_permission, check_tenant
+from holdfast.protocol.security.permissions import check_permission, check_tenant
 from holdfast.protocol.tenants import KeyRole, Principal, Quotas
 
 from ..admin.service import Administration

@@ -25,7 +25,7 @@ from holdfast.protocol.frames import WITHOUT_ROWS, HoldsView, Kind, Options, Rea
 from holdfast.protocol.levels import HARDENED, is_lifted
 from holdfast.protocol.limits import INCARNATION_BYTES, SESSION_ID_BYTES, TOKEN_MAX
 from holdfast.protocol.messages import META_GROUP
-from holdfast.protocol.permissions import check_permission
+from holdfast.protocol.security.permissions import check_permission
 from holdfast.protocol.session_notes import Note, PartView
 from holdfast.protocol.tenants import KeyRole, Quotas
 

@@ -10,7 +10,7 @@ import msgspec
 from holdfast.errors import InvalidArgument
 from holdfast.protocol.frames import MarkKind, decoder, encode
 from holdfast.protocol.limits import INCARNATION_BYTES, MARK_TTL_MS_MAX, TOKEN_MAX
-from holdfast.protocol.signing import signed, signing_key, verified
+from holdfast.protocol.security.signing import signed, signing_key, verified
 
 T = TypeVar("T", bound=msgspec.Struct)
 _Number = Annotated[int, msgspec.Meta(ge=0, le=TOKEN_MAX)]

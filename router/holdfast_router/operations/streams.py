@@ -15,10 +15,10 @@ from holdfast.core.client import ClientCore
 from holdfast.core.watch import Watch as CoreWatch
 from holdfast.errors import InvalidArgument
 from holdfast.protocol.frames import LockView
-from holdfast.protocol.metadata import metadata_fields
 from holdfast.protocol.names import check_name
-from holdfast.protocol.permissions import check_permission
+from holdfast.protocol.security.permissions import check_permission
 from holdfast.protocol.tenants import KeyRole
+from holdfast.protocol.text.metadata import metadata_fields
 
 from ..conversions import Conversions
 from .callers import Caller

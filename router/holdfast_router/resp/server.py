@@ -7,10 +7,10 @@ import logging
 from collections import defaultdict
 from typing import Final
 
-from holdfast.protocol.addresses import join_address
 from holdfast.protocol.errors import HoldfastError, Unavailable
 from holdfast.protocol.limits import CONNECTIONS_MAX, CONNECTIONS_PER_ADDRESS_MAX
-from holdfast.protocol.tls import Certificates
+from holdfast.protocol.security.tls import Certificates
+from holdfast.protocol.text.addresses import join_address
 from holdfast.servers.connections import Acceptor, ConnectionLimit
 from holdfast.servers.logs import LogThrottle
 

@@ -10,7 +10,7 @@ from typing import Final
 from holdfast.protocol.frames import OperationBatch, encode
 from holdfast.protocol.limits import CALLER_CHARS_MAX
 from holdfast.protocol.messages import Msg, Refusal
-from holdfast.protocol.permissions import kinds_allowed
+from holdfast.protocol.security.permissions import kinds_allowed
 from holdfast.protocol.stream import Connection
 from holdfast.protocol.tenants import Principal
 

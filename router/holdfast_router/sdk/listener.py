@@ -43,9 +43,9 @@ from holdfast.protocol.messages import (
     refusal_of,
 )
 from holdfast.protocol.process_info import PACKED_BYTES_MAX
+from holdfast.protocol.security.tls import Certificates
 from holdfast.protocol.stream import Connection
 from holdfast.protocol.tenants import OPERATOR, Principal
-from holdfast.protocol.tls import Certificates
 from holdfast.protocol.tracing import decode_traced_request
 from holdfast.servers.connections import Acceptor, ConnectionLimit, NewConnections, host_of
 

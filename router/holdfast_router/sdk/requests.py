@@ -37,7 +37,7 @@ from holdfast.protocol.messages import (
     refusal_of,
 )
 from holdfast.protocol.names import check_name, slot_of, tag_of
-from holdfast.protocol.permissions import check_operations, check_permission, check_tenant
+from holdfast.protocol.security.permissions import check_operations, check_permission, check_tenant
 from holdfast.protocol.tenants import KeyRole, Principal
 from holdfast.protocol.tracing import decode_traced_request
 

@@ -20,10 +20,10 @@ from msgspec.structs import replace
 
 from holdfast.servers.formation import FormationError
 from holdfast.servers.process import collector_paused
+from holdfast_shard.machine.meta_state.text_rules import PythonUnknown
 
 from ..formation import Formation, load_directory, unpack_slots
 from ..machine import META_GROUP, Genesis, LockMachine, Machine, MetaMachine, NewerRelease
-from ..machine.text_rules import PythonUnknown
 from ..raft import LogDamaged
 from ..raft.disk import LOCK_FILE, AppendFile, DiskError, RealDisk
 from ..raft.journal import Journal, JournalDamaged

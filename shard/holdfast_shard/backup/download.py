@@ -8,7 +8,7 @@ from contextlib import suppress
 from functools import partial
 from typing import Final, Protocol, TypeVar
 
-from holdfast.protocol.backup import (
+from holdfast.protocol.admin.backup import (
     HOLD_S,
     BackupRequest,
     HoldMoves,

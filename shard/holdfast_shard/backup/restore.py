@@ -20,10 +20,10 @@ from holdfast.protocol.levels import NEWEST, STAMP_MAX, TOKENS_PER_SECOND_BITS, 
 from holdfast.protocol.messages import SlotTable
 from holdfast.protocol.tenants import OPERATOR, Tenant
 from holdfast.servers.formation import FormationError
+from holdfast_shard.machine.meta_state.quota_shares import GENESIS_VERSION, NOTHING, ShareRow, even_split
 
 from ..formation import FORMATION_FILE, create_directory, fill_directory, new_formation, unpack_slots, write_formation
 from ..machine import META_GROUP, Control, build_entry
-from ..machine.quota_shares import GENESIS_VERSION, NOTHING, ShareRow, even_split
 from ..machine.records import Restored
 from ..machine.snapshot import VERSION, Head
 from ..raft.disk import Disk, DiskError

@@ -8,11 +8,11 @@ import msgspec
 
 from holdfast.protocol.frames import decoder
 from holdfast.protocol.tenants import OPERATOR
+from holdfast_shard.machine.table.timers import NEVER
 
 from ..formation import unpack_slots
 from ..machine import snapshot
 from ..machine.snapshot import SessionRow
-from ..machine.timers import NEVER
 from .contents import Contents
 from .decoding import decode_locks, decode_piece, decoding, read_meta
 from .file import Backup

@@ -12,8 +12,8 @@ from .base import ReadBudget, build_entry
 from .lock_machine import LockMachine
 from .meta import MetaMachine
 from .records import Control, EntryResult, Genesis, NewerRelease
-from .row_table import Observer
-from .rows import Lock
+from .table.row_table import Observer
+from .table.rows import Lock
 
 Machine = LockMachine | MetaMachine
 

@@ -30,7 +30,7 @@ from holdfast.protocol.levels import NEWEST
 from holdfast.protocol.limits import READ_BYTES_PER_GROUP_REQUEST_MAX, READ_ROWS_PER_GROUP_REQUEST_MAX
 
 from .records import Control, EntryResult, LogPosition, NewerRelease
-from .timers import Timers
+from .table.timers import Timers
 
 __all__ = [
     "CHECKPOINT_STRIDES", "BaseMachine", "Control", "Entry", "EntryResult", "LogPosition", "NewerRelease", "ReadBudget",

@@ -33,23 +33,23 @@ from holdfast.protocol.limits import (
 from holdfast.protocol.usage import FAILED_ACQUIRES, FAILURES, GROUP_REFUSALS, Failures, GroupUsage
 
 from . import snapshot
-from .account import Account
 from .base import BaseMachine, ReadBudget, all_answered, whole
-from .callers import describe
-from .dismantling import dismantle
-from .dispatch import Dispatcher
-from .expiry import Expiry
-from .inspection import Inspection, Place
-from .lock_table import LockTable
+from .handlers.dispatch import Dispatcher
+from .handlers.expiry import Expiry
+from .handlers.inspection import Inspection, Place
+from .handlers.moves import Moves
+from .handlers.responses import PLAIN_OPTIONS, refused
+from .meta_state.quota_shares import Amounts, Usage
 from .move_records import MoveStatus
-from .moves import Moves
-from .quota_shares import Amounts, Usage
 from .records import NEVER_RESTORED, Genesis
-from .responses import PLAIN_OPTIONS, refused
-from .row_table import Observer
-from .rows import Answer, Client, Tenant
 from .snapshot import VERSION, VERSION_OF_LEVEL_1, Export, canonical
-from .work import UNLIMITED
+from .table.account import Account
+from .table.callers import describe
+from .table.dismantling import dismantle
+from .table.lock_table import LockTable
+from .table.row_table import Observer
+from .table.rows import Answer, Client, Tenant
+from .table.work import UNLIMITED
 
 SHOWN_PER_ENTRY_MAX: Final = 1000
 """The maximum number of locks that one log entry reports to the observer as changed because their session was

@@ -13,7 +13,8 @@ from typing import Any, Final
 
 import msgspec
 
-from holdfast.protocol.backup import AUDIT_ACTION
+from holdfast.protocol.admin.backup import AUDIT_ACTION
+from holdfast.protocol.admin.cluster import JoinTokenInfo
 from holdfast.protocol.changes import (
     AuditRecord,
     Change,
@@ -24,7 +25,6 @@ from holdfast.protocol.changes import (
     decode_change_without_expiry,
     decode_tenancy_change,
 )
-from holdfast.protocol.cluster import JoinTokenInfo
 from holdfast.protocol.errors import Code, Conflict, HoldfastError, InvalidArgument
 from holdfast.protocol.frames import (
     UNREADABLE,
@@ -45,17 +45,17 @@ from holdfast.protocol.messages import META_GROUP, MetaRecord, NodeRecord, SlotT
 from holdfast.protocol.tenants import OPERATOR, Quotas
 from holdfast.protocol.usage import TENANTS_PER_READ_MAX, WITH_KEYS, decode_full_router_report, decode_router_report
 
-from .audit import ALL, View
 from .base import BaseMachine, ReadBudget, all_answered, whole
-from .joins import Join, decode_join
-from .key_use import KeyUse
-from .layout import LayoutState, decode_arrangement
-from .quota_shares import QuotaShares, ShareRow, decode_report, decode_share_rows
+from .meta_state.audit import ALL, View
+from .meta_state.joins import Join, decode_join
+from .meta_state.key_use import KeyUse
+from .meta_state.layout import LayoutState, decode_arrangement
+from .meta_state.quota_shares import QuotaShares, ShareRow, decode_report, decode_share_rows
+from .meta_state.slot_moves import Move, MoveEnd, MoveLog, decode_move_record, is_possible, may_begin, table_after
+from .meta_state.tenancy import Tenancy
+from .meta_state.text_rules import TextRules
 from .records import MetaHead
-from .slot_moves import Move, MoveEnd, MoveLog, decode_move_record, is_possible, may_begin, table_after
 from .snapshot import check_level, check_version
-from .tenancy import Tenancy
-from .text_rules import TextRules
 
 SNAPSHOT_VERSION: Final = 4
 SNAPSHOT_VERSION_OF_LEVEL_1 = 3

@@ -4,10 +4,10 @@ from collections.abc import Callable
 
 from holdfast.protocol.frames import Options
 
-from .acquire import LOOKED_AT_MAX, TREE, TREE_SHARED, TRY_WAIT_MS, Acquire
-from .dispatch import NAMED
-from .dispatch import Dispatcher as Operations
-from .responses import (
+from .handlers.acquire import LOOKED_AT_MAX, TREE, TREE_SHARED, TRY_WAIT_MS, Acquire
+from .handlers.dispatch import NAMED
+from .handlers.dispatch import Dispatcher as Operations
+from .handlers.responses import (
     ASK_AGAIN,
     BUSY,
     CANCELLED,
@@ -24,7 +24,7 @@ from .responses import (
     wrong_texts,
     wrong_ttl,
 )
-from .rows import Answer, Client
+from .table.rows import Answer, Client
 
 Handler = Callable[[Client, int, int, str, int, int, int, int, Options], Answer]
 

@@ -1,6 +1,6 @@
 """Snapshots of the lock table: the public names of their format, their writer and their reader."""
 
-from .snapshot_format import (
+from .snapshots.format import (
     CLIENTS,
     GLOBALS,
     HISTORY,
@@ -27,8 +27,8 @@ from .snapshot_format import (
     check_level,
     check_version,
 )
-from .snapshot_reader import read
-from .snapshot_writer import Export, canonical
+from .snapshots.reader import read
+from .snapshots.writer import Export, canonical
 
 __all__ = [
     "CLIENTS", "GLOBALS", "HISTORY", "LOCKS", "MOVES",

@@ -7,7 +7,7 @@ import secrets
 from dataclasses import dataclass
 from typing import Final
 
-from holdfast.protocol.backup import (
+from holdfast.protocol.admin.backup import (
     HOLD_S,
     PIECE_BYTES,
     HoldMoves,
@@ -25,10 +25,10 @@ from holdfast.protocol.messages import refusal_of
 from ..machine import META_GROUP, MetaMachine
 from ..raft.disk import DiskError
 from ..raft.snapshots import Snapshot
-from .controller import Controller
+from .control.controller import Controller
 from .engine_loop import EngineLoop
 from .environment import Clocks
-from .requests import GroupRequest
+from .serving.requests import GroupRequest
 
 IDLE_S: Final = 30.0
 """The time after the last read at which a snapshot is closed. An open file occupies the disk even if it is deleted."""

@@ -23,9 +23,9 @@ from ..raft import MultiRaftHost, Replica, ReplicaConfig, SnapshotJob
 from ..raft.journal import Journal
 from ..raft.loading import LoadJob
 from ..raft.snapshots import SnapshotStore, groups_with_snapshots
+from .cluster.origins import write_first_snapshot
 from .environment import NodeEnvironment
-from .origins import write_first_snapshot
-from .service import GroupService
+from .serving.service import GroupService
 
 SNAPSHOT_STEP_S: Final = 0.002
 """The longest time that one step of writing or loading a snapshot may block the event loop."""

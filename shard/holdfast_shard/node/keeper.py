@@ -17,7 +17,7 @@ from holdfast.protocol.messages import NodeRecord
 from ..formation import layout_version, note_layout_version
 from ..raft.disk import Disk
 from .engine_loop import EngineLoop
-from .service import GroupService
+from .serving.service import GroupService
 
 log = logging.getLogger("holdfast.node")
 

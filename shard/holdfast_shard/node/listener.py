@@ -33,20 +33,20 @@ from holdfast.protocol.messages import (
     decode_watch,
     refusal_of,
 )
+from holdfast.protocol.security.tls import Certificates, names_shown
 from holdfast.protocol.stream import Connection, turn_end
-from holdfast.protocol.tls import Certificates, names_shown
 from holdfast.servers._tunnels import Tunnel
 from holdfast.servers.connections import Acceptor, NewConnections, host_of
 
 from ._forwarding import Forwarder
-from .admission import Admission
+from .cluster.admission import Admission
+from .cluster.members import Members
+from .cluster.old_copies import WriteNumbers
 from .environment import Clocks
-from .members import Members
-from .old_copies import WriteNumbers
 from .relay import Relay
-from .senders import Sender
-from .service import GroupService, Told, read_group_request
-from .timing import Timing
+from .serving.senders import Sender
+from .serving.service import GroupService, Told, read_group_request
+from .serving.timing import Timing
 
 REMIND_EVERY_S: Final = 1.0
 """The minimum interval between reminders to a router that it has missed events.

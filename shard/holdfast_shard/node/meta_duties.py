@@ -4,16 +4,16 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from holdfast.protocol.tls import Certificates
+from holdfast.protocol.security.tls import Certificates
 
 from ..formation import Formation
 from ..machine import META_GROUP, MetaMachine
 from ..raft.disk import Disk
-from .controller import Controller
+from .cluster.members import Members
+from .control.controller import Controller
 from .engine_loop import EngineLoop
 from .environment import Clocks
 from .listener import Listener
-from .members import Members
 from .meta_group import AuditFile, MetaWatch
 from .quotas import QuotaBalancer
 

@@ -18,17 +18,17 @@ import msgspec
 from holdfast.protocol.changes import json_of
 from holdfast.protocol.frames import Kind, OperationBatch, Stamped, Status, decode_answer_list, encode
 from holdfast.protocol.messages import Beat, GroupRequestBody, MetaDelta, Msg, delta_between
-from holdfast.protocol.tls import Certificates
+from holdfast.protocol.security.tls import Certificates
 from holdfast.servers.visits import FAILURES, visitor_hello
+from holdfast_shard.machine.meta_state.audit import Audit
 
 from ..formation import Formation
 from ..machine import META_GROUP, MetaMachine
-from ..machine.audit import Audit
 from ..raft.disk import Disk
 from ..raft.replica import Replica
+from .cluster.exchange import exchange
+from .cluster.members import Members
 from .environment import Clocks
-from .exchange import exchange
-from .members import Members
 
 BEAT_S = 1.0
 

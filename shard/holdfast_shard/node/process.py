@@ -10,14 +10,15 @@ import signal
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
-from holdfast.protocol.addresses import split_address
 from holdfast.protocol.errors import Code
 from holdfast.protocol.frames import encode
 from holdfast.protocol.levels import HARDENED, NEWEST, OLDEST, stamp_of
 from holdfast.protocol.messages import Msg, Refusal
 from holdfast.protocol.messages import Role as CallerRole
-from holdfast.protocol.tls import Certificates, watch_certificates
+from holdfast.protocol.security.tls import Certificates, watch_certificates
+from holdfast.protocol.text.addresses import split_address
 from holdfast.servers.formation import FormationError
+from holdfast_shard.machine.meta_state.quota_shares import Report
 
 from ..formation import (
     FRESH_FILE,
@@ -29,37 +30,36 @@ from ..formation import (
     requiring,
 )
 from ..machine import META_GROUP
-from ..machine.quota_shares import Report
 from ..raft import ReplicaConfig
 from ..raft.disk import DiskError
-from .admission import Admission
 from .backups import SnapshotServer
-from .controller import Controller
-from .eligibility import Eligibility
+from .cluster.admission import Admission
+from .cluster.joins import JoinServer
+from .cluster.members import Members
+from .cluster.old_copies import OldCopy, WriteNumbers
+from .cluster.peers import DOWN_S, Peers
+from .control.controller import Controller
+from .control.eligibility import Eligibility
+from .control.executor import StepExecutor
 from .engine_loop import MARK_AFTER_S, SNAPSHOT_PAUSE_S, SNAPSHOT_STEP_S, TIMER_MIN_S, TURN_S, TURNS_MAX, EngineLoop
 from .environment import Clocks, NodeEnvironment
-from .executor import StepExecutor
-from .joins import JoinServer
 from .keeper import ReplicaKeeper
 from .listener import Listener
-from .members import Members
 from .meta_duties import MetaDuties
 from .meta_group import announce
-from .old_copies import OldCopy, WriteNumbers
-from .peers import DOWN_S, Peers
 from .quotas import UsageReporter
-from .readiness import why_incomplete, why_unready
-from .requests import GroupRequest
 from .roles import Roles
-from .service import GroupService, Told
-from .status import is_compiled, status_of
+from .serving.requests import GroupRequest
+from .serving.service import GroupService, Told
+from .telemetry.readiness import why_incomplete, why_unready
+from .telemetry.status import is_compiled, status_of
 
 if TYPE_CHECKING:
     from holdfast.protocol.layout import Layout
     from holdfast.protocol.stream import Connection
     from holdfast.servers.telemetry.metrics import Instruments
 
-    from .metrics import NodeMetrics
+    from .telemetry.metrics import NodeMetrics
 
 __all__ = [
     "MARK_AFTER_S", "SNAPSHOT_PAUSE_S", "SNAPSHOT_STEP_S", "TIMER_MIN_S", "TURN_S", "TURNS_MAX",
@@ -265,7 +265,7 @@ class Node:
 
     def instruments(self) -> Instruments:
         """Create the node's metric instruments. The caller must close them."""
-        from .metrics import NodeMetrics  # noqa: PLC0415 - a node without metrics saves the import time and the memory
+        from .telemetry.metrics import NodeMetrics  # noqa: PLC0415 - a node without metrics saves the import time and the memory
 
         self._metrics = NodeMetrics(
             self.engine,

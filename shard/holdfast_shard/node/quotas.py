@@ -21,17 +21,24 @@ from holdfast.protocol.frames import Kind, Options, QuotaShare, encode
 from holdfast.protocol.levels import COORDINATING, KNOWN
 from holdfast.protocol.limits import PROTOCOL_VERSION
 from holdfast.protocol.messages import GroupRequestBody, Hello, Msg, Role, Welcome, decode_refusal, decode_roles
+from holdfast.protocol.security.tls import Certificates
 from holdfast.protocol.stream import Connection
-from holdfast.protocol.tls import Certificates
 from holdfast.servers.links import Dialer
+from holdfast_shard.machine.meta_state.quota_shares import (
+    NOTHING,
+    Amounts,
+    Report,
+    Usage,
+    decode_report,
+    is_nearly_used,
+)
 
 from ..formation import Formation
 from ..machine import META_GROUP, LockMachine, Machine, MetaMachine
-from ..machine.quota_shares import NOTHING, Amounts, Report, Usage, decode_report, is_nearly_used
 from ..raft import Replica as RaftReplica
-from .members import Members
-from .requests import GroupRequest, internal_request
-from .service import GroupService, Replica
+from .cluster.members import Members
+from .serving.requests import GroupRequest, internal_request
+from .serving.service import GroupService, Replica
 
 GATHER_S = 0.005
 """The time for which reports and quota shares are collected, so that several fit in one log entry."""

@@ -12,15 +12,15 @@ PATCHES = {**entries.MUTANTS, **locks.MUTANTS, **delegated.MUTANTS, **coordinati
 _MODEL = Selection(("tests/shard/machine/test_model.py",))
 _CASES = Selection(
     (
-        "tests/shard/machine/test_locks.py",
-        "tests/shard/machine/test_exactly_once.py",
+        "tests/shard/machine/handlers/test_locks.py",
+        "tests/shard/machine/handlers/test_exactly_once.py",
         "tests/shard/machine/test_replicas.py",
-        "tests/shard/machine/test_deleted_tenants.py",
-        "tests/shard/machine/test_delegated.py",
-        "tests/shard/machine/test_marks.py",
-        "tests/shard/machine/test_claims.py",
-        "tests/shard/machine/test_tree_locks.py",
-        "tests/shard/machine/test_accounts.py",
+        "tests/shard/machine/handlers/test_deleted_tenants.py",
+        "tests/shard/machine/handlers/test_delegated.py",
+        "tests/shard/machine/handlers/test_marks.py",
+        "tests/shard/machine/handlers/test_claims.py",
+        "tests/shard/machine/table/test_tree_locks.py",
+        "tests/shard/machine/table/test_accounts.py",
     )
 )  # fmt: skip
 

@@ -7,16 +7,20 @@ from typing import Any
 import pytest
 
 from holdfast.protocol.frames import Answers, MarkKind, Stamped
-from holdfast_shard.machine import marks, snapshot, snapshot_reader, snapshot_writer, tree
-from holdfast_shard.machine.account import Account
-from holdfast_shard.machine.backlog import Backlog
-from holdfast_shard.machine.claims import Claims
-from holdfast_shard.machine.dispatch import Dispatcher
-from holdfast_shard.machine.leases import Leases
-from holdfast_shard.machine.lock_table import LockTable
-from holdfast_shard.machine.marks import Marks
-from holdfast_shard.machine.rows import OFFER, Answer, Client, Hold, Lock, Mark, Waiter
-from holdfast_shard.machine.tree import Tree
+from holdfast_shard.machine import snapshot
+from holdfast_shard.machine.handlers import marks
+from holdfast_shard.machine.handlers.backlog import Backlog
+from holdfast_shard.machine.handlers.claims import Claims
+from holdfast_shard.machine.handlers.dispatch import Dispatcher
+from holdfast_shard.machine.handlers.leases import Leases
+from holdfast_shard.machine.handlers.marks import Marks
+from holdfast_shard.machine.snapshots import reader as snapshot_reader
+from holdfast_shard.machine.snapshots import writer as snapshot_writer
+from holdfast_shard.machine.table import tree
+from holdfast_shard.machine.table.account import Account
+from holdfast_shard.machine.table.lock_table import LockTable
+from holdfast_shard.machine.table.rows import OFFER, Answer, Client, Hold, Lock, Mark, Waiter
+from holdfast_shard.machine.table.tree import Tree
 
 from .seeding import Mutants
 

@@ -6,12 +6,12 @@ from typing import Any
 
 import pytest
 
-from holdfast_shard.machine.acquire import Acquire
-from holdfast_shard.machine.leases import Leases
-from holdfast_shard.machine.lock_table import LockTable
-from holdfast_shard.machine.release import Release
-from holdfast_shard.machine.responses import DONE
-from holdfast_shard.machine.rows import CACHE, Answer, Client, DelegatedHold, Hold, Lease, Lock, Session
+from holdfast_shard.machine.handlers.acquire import Acquire
+from holdfast_shard.machine.handlers.leases import Leases
+from holdfast_shard.machine.handlers.release import Release
+from holdfast_shard.machine.handlers.responses import DONE
+from holdfast_shard.machine.table.lock_table import LockTable
+from holdfast_shard.machine.table.rows import CACHE, Answer, Client, DelegatedHold, Hold, Lease, Lock, Session
 
 from .seeding import Mutants
 

@@ -6,20 +6,23 @@ from typing import Any
 
 import pytest
 
-from holdfast_shard.machine import base, dispatch, snapshot_reader, snapshot_writer
+from holdfast_shard.machine import base
 from holdfast_shard.machine.base import BaseMachine, Entry, parse_entry
-from holdfast_shard.machine.expiry import Expiry
-from holdfast_shard.machine.lock_table import LockTable
-from holdfast_shard.machine.release import Release
-from holdfast_shard.machine.rows import (
+from holdfast_shard.machine.handlers import dispatch
+from holdfast_shard.machine.handlers.expiry import Expiry
+from holdfast_shard.machine.handlers.release import Release
+from holdfast_shard.machine.snapshot import Export
+from holdfast_shard.machine.snapshots import reader as snapshot_reader
+from holdfast_shard.machine.snapshots import writer as snapshot_writer
+from holdfast_shard.machine.table.lock_table import LockTable
+from holdfast_shard.machine.table.rows import (
     Answer,
     Client,
     Hold,
     Lock,
     Waiter,
 )
-from holdfast_shard.machine.snapshot import Export
-from holdfast_shard.machine.timers import GroupTimers, Timed
+from holdfast_shard.machine.table.timers import GroupTimers, Timed
 
 from .seeding import Mutants
 

@@ -6,12 +6,12 @@ import pytest
 
 from holdfast.protocol.frames import Answers, EventKind, OperationBatch, Options, QuotaShare, Reason, Status
 from holdfast_shard.machine import LockMachine
-from holdfast_shard.machine.acquire import Acquire
-from holdfast_shard.machine.leases import Leases
-from holdfast_shard.machine.lock_table import LockTable
-from holdfast_shard.machine.release import Release
-from holdfast_shard.machine.responses import OK, refused
-from holdfast_shard.machine.rows import (
+from holdfast_shard.machine.handlers.acquire import Acquire
+from holdfast_shard.machine.handlers.leases import Leases
+from holdfast_shard.machine.handlers.release import Release
+from holdfast_shard.machine.handlers.responses import OK, refused
+from holdfast_shard.machine.table.lock_table import LockTable
+from holdfast_shard.machine.table.rows import (
     CACHE,
     EXCLUSIVE,
     PERMITS,

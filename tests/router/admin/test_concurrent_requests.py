@@ -8,7 +8,7 @@ from typing import cast
 import pytest
 
 from holdfast.errors import Overloaded
-from holdfast.protocol.administration import AuditList, ListAudit
+from holdfast.protocol.admin.requests import AuditList, ListAudit
 from holdfast.protocol.changes import AuditFilter, AuditPage
 from holdfast.protocol.messages import Beat
 from holdfast.protocol.tenants import OPERATOR, KeyRole, Principal

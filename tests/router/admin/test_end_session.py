@@ -8,7 +8,7 @@ from typing import Any, cast
 import pytest
 
 from holdfast.core.client import ClientCore
-from holdfast.protocol.administration import EndSession, ListLocks
+from holdfast.protocol.admin.requests import EndSession, ListLocks
 from holdfast.protocol.changes import Note
 from holdfast.protocol.errors import HoldfastError, InvalidArgument, NotFound, OutcomeUnknown, Unavailable
 from holdfast.protocol.frames import Answers, Kind, Options, Status

@@ -7,7 +7,7 @@ from collections.abc import AsyncIterator
 
 import pytest
 
-from holdfast.protocol.administration import BreakLock, Done, EndSession
+from holdfast.protocol.admin.requests import BreakLock, Done, EndSession
 from holdfast.protocol.changes import AuditRecord, Note
 from holdfast.protocol.errors import Code, Conflict, HoldfastError, NotFound, OutcomeUnknown
 from holdfast.protocol.frames import Kind, decode_answer_list, decode_group_request, encode

@@ -6,13 +6,13 @@ from types import SimpleNamespace
 import msgspec
 import pytest
 
-from holdfast.protocol.administration import ListLocks
+from holdfast.protocol.admin.requests import ListLocks
 from holdfast.protocol.errors import InvalidArgument, Throttled, Unavailable
 from holdfast.protocol.frames import Answers, Kind, Options, RankedPage, Ranking, SessionPage, Status, encode
 from holdfast_router.admin import ordering
 from holdfast_router.admin.locks import LockAdmin
 from holdfast_router.admission.limiter import ADMIN_BURST_MIN, AdminLimiter
-from holdfast_shard.machine import ranking
+from holdfast_shard.machine.handlers import ranking
 from tests.shard.machine.driver import Cluster, Op
 
 GROUPS = [1, 2, 3]

@@ -17,7 +17,7 @@ from holdfast.protocol.messages import Msg
 from holdfast.v1 import locks_pb2 as pb
 from holdfast.v1 import sessions_pb2 as spb
 from holdfast_router.admission.limiter import ROWS_PER_OPERATION
-from holdfast_shard.machine.inspection import SLOTS_PER_ROW
+from holdfast_shard.machine.handlers.inspection import SLOTS_PER_ROW
 from tests.router.admission.quotas import quotas
 from tests.router.grpc.calling import Api
 from tests.router.service import OTHER_KEY, Sdk, Service

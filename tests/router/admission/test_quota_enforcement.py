@@ -11,7 +11,7 @@ import msgspec
 import pytest
 
 import holdfast
-from holdfast.protocol.administration import AdminCall, ListTenants
+from holdfast.protocol.admin.requests import AdminCall, ListTenants
 from holdfast.protocol.errors import Code
 from holdfast.protocol.frames import Answers, Kind, Options, Status, encode
 from holdfast.protocol.messages import Msg, WatchRequest, decode_refusal

@@ -5,7 +5,7 @@ import socket
 
 from msgspec.structs import replace
 
-from holdfast.protocol.administration import ShowStatus
+from holdfast.protocol.admin.requests import ShowStatus
 from holdfast.protocol.messages import NodeRecord
 from holdfast.servers.formation import read_formation
 from holdfast_router.process import Router

@@ -8,8 +8,8 @@ import msgspec
 import pytest
 
 from holdfast.protocol.errors import Forbidden, HoldfastError, Unauthenticated, Unavailable
-from holdfast.protocol.keys import is_secret_of
 from holdfast.protocol.messages import Beat, MetaDelta, MetaRecord, delta_between
+from holdfast.protocol.security.api_keys import is_secret_of
 from holdfast.protocol.tenants import ApiKey, KeyRole, Principal, Tenant
 from holdfast_router.meta import directory as directory_module
 from holdfast_router.meta.directory import META_SILENCE_S, Directory, Gone

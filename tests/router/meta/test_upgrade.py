@@ -6,7 +6,7 @@ from typing import Any, cast
 
 import pytest
 
-from holdfast.protocol.administration import ClusterLevel
+from holdfast.protocol.admin.requests import ClusterLevel
 from holdfast.protocol.errors import Code, Conflict, HoldfastError, OutcomeUnknown
 from holdfast.protocol.frames import encode
 from holdfast.protocol.levels import KNOWN, NEWEST

@@ -12,7 +12,7 @@ from msgspec.structs import replace
 import holdfast
 from holdfast.core import read_channel
 from holdfast.errors import HoldfastError, InvalidArgument, QuotaExceeded
-from holdfast.protocol.administration import BreakLock, CreateTenant, ListAudit, ShowLock
+from holdfast.protocol.admin.requests import BreakLock, CreateTenant, ListAudit, ShowLock
 from holdfast.protocol.frames import Kind
 from holdfast.protocol.limits import KEY_TTL_MS_MAX, METADATA_BYTES_MAX
 from holdfast_router.admission.decision import RATE, Denied

@@ -29,7 +29,7 @@ from holdfast.errors import (
     Unauthenticated,
     Unavailable,
 )
-from holdfast.protocol.administration import CreateTenant, DeleteTenant, SuspendTenant, TenantMade
+from holdfast.protocol.admin.requests import CreateTenant, DeleteTenant, SuspendTenant, TenantMade
 from holdfast.protocol.errors import Forbidden
 from holdfast.protocol.frames import Kind, LockPage, Options, Status
 from holdfast_router.operations import Caller, Operations, local_link, locks, session_parts, sessions

@@ -14,7 +14,7 @@ from msgspec.structs import replace
 
 import holdfast
 from holdfast.errors import LockTimeout, OutcomeUnknown, SessionLost, Unavailable
-from holdfast.protocol.administration import EndSession as AdminEndSession
+from holdfast.protocol.admin.requests import EndSession as AdminEndSession
 from holdfast.protocol.errors import Forbidden
 from holdfast.protocol.frames import Kind, Options
 from holdfast.protocol.session_notes import Note, pack_notes

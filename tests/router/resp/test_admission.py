@@ -9,7 +9,7 @@ from unittest.mock import AsyncMock
 
 import pytest
 
-from holdfast.protocol.administration import CreateKey, CreateTenant
+from holdfast.protocol.admin.requests import CreateKey, CreateTenant
 from holdfast.protocol.tenants import PLANS
 from holdfast_router.operations import _key_holders, keys
 from holdfast_router.operations._key_holders import Allowance, KeyHolders

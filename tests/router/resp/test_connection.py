@@ -9,8 +9,8 @@ from itertools import count
 
 import pytest
 
-from holdfast.protocol.administration import CreateKey, RevokeKey
-from holdfast.protocol.keys import split_key
+from holdfast.protocol.admin.requests import CreateKey, RevokeKey
+from holdfast.protocol.security.api_keys import split_key
 from holdfast_router.operations import keys
 from holdfast_router.operations.requests import Acquire, Release
 from holdfast_router.resp import connection, pacing, server

@@ -12,7 +12,7 @@ import pytest
 import redis
 
 from holdfast.cluster import LocalCluster, Shape
-from holdfast.protocol.addresses import join_address
+from holdfast.protocol.text.addresses import join_address
 from holdfast.servers.settings import configure
 from holdfast.testing import fresh_tenant
 

@@ -14,7 +14,7 @@ from holdfast.protocol.frames import Kind, OperationBatch, Options, decode_group
 from holdfast.protocol.limits import OPERATIONS_PER_BATCH_MAX, SLOTS
 from holdfast.protocol.messages import Msg, SlotTable, WatchRequest
 from holdfast.protocol.names import slot_of
-from holdfast.protocol.permissions import kinds_allowed
+from holdfast.protocol.security.permissions import kinds_allowed
 from holdfast.protocol.tenants import KeyRole, Principal
 from holdfast_router.sdk.requests import RequestChecker
 

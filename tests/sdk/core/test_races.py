@@ -153,7 +153,7 @@ def test_acquire_raises_lock_lost_if_the_loss_is_reported_before_the_grant(
 def test_locks_not_listed_as_held_count_as_lost_when_the_list_of_losses_is_truncated(
     world: World, peer: Peer, other: Peer, monkeypatch: pytest.MonkeyPatch, losses_listed: int
 ) -> None:
-    monkeypatch.setattr("holdfast_shard.machine.lease_table.REMEMBERED_MAX", losses_listed)
+    monkeypatch.setattr("holdfast_shard.machine.table.lease_table.REMEMBERED_MAX", losses_listed)
     monkeypatch.setattr("holdfast.core.session.LOST_REMEMBERED_MAX", losses_listed)
     session = peer.session(300_000)
     mine = [held(peer.lock(f"{{{A}}}{at}", session=session)) for at in range(8)]

@@ -6,8 +6,8 @@ import sys
 import pytest
 
 import holdfast
+from holdfast.cli.commands.lock import hold
 from holdfast.cli.exits import Stop
-from holdfast.cli.lock import hold
 from holdfast.protocol.errors import Code
 from holdfast.protocol.frames import Kind, decode_batch, encode
 from holdfast.protocol.levels import COORDINATING, HARDENED
@@ -118,7 +118,7 @@ async def test_command_fails_if_its_success_was_not_recorded(sim, monkeypatch):
         await sim.expire(run.name)
         return 0
 
-    monkeypatch.setattr("holdfast.cli.lock._run", succeed_and_lose)
-    monkeypatch.setattr("holdfast.cli.lock.handle", lambda *_: None)
+    monkeypatch.setattr("holdfast.cli.commands.lock._run", succeed_and_lose)
+    monkeypatch.setattr("holdfast.cli.commands.lock.handle", lambda *_: None)
     with pytest.raises(Stop, match="lost"):
         await hold("{q}/1", lambda client, _: WORK["run"](client).acquire(), [sys.executable], 20)

@@ -63,6 +63,6 @@ async def test_tree_lock_refused_just_before_a_cluster_upgrade_still_raises_vers
     client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The client already knows the new level when the response from the old level arrives."""
-    monkeypatch.setattr("holdfast_shard.machine.acquire.TREE_SHARED", int(Mode.CACHE))
+    monkeypatch.setattr("holdfast_shard.machine.handlers.acquire.TREE_SHARED", int(Mode.CACHE))
     with pytest.raises(holdfast.VersionMismatch):
         await client.try_lock("{t}/a", tree=True)

@@ -7,7 +7,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from holdfast.protocol.backup import HoldMoves, MovesHeld, OpenedSnapshot, OpenSnapshot, SnapshotPiece
+from holdfast.protocol.admin.backup import HoldMoves, MovesHeld, OpenedSnapshot, OpenSnapshot, SnapshotPiece
 from holdfast.protocol.errors import Unavailable
 from holdfast_shard.backup import download
 from holdfast_shard.backup.file import Backup, BackupWriter

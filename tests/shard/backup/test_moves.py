@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from holdfast.protocol.backup import AUDIT_ACTION
+from holdfast.protocol.admin.backup import AUDIT_ACTION
 from holdfast.protocol.changes import Note
 from holdfast.protocol.frames import Kind, MarkKind, Options, Status, encode
 from holdfast.protocol.names import slot_of
@@ -17,8 +17,8 @@ from holdfast_shard.backup.file import Backup, BackupWriter
 from holdfast_shard.backup.restore import Restore
 from holdfast_shard.backup.summary import summarize
 from holdfast_shard.machine import Genesis, LockMachine, MetaMachine
+from holdfast_shard.machine.meta_state.slot_moves import Move, MoveEnd
 from holdfast_shard.machine.move_records import MoveStatus, PauseSlots
-from holdfast_shard.machine.slot_moves import Move, MoveEnd
 from tests.shard.backup.history import TAKEN_MS, History
 from tests.shard.machine import invariants
 from tests.shard.machine.driver import Cluster

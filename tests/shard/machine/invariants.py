@@ -6,10 +6,21 @@ from itertools import combinations, compress
 
 from holdfast.protocol.frames import SDK_HELD, Mode
 from holdfast_shard.machine import LockMachine
-from holdfast_shard.machine.lock_table import LockTable
-from holdfast_shard.machine.rows import OFFER, POOLS, DelegatedHold, Hold, Lease, Lock, Mark, Session, Tenant, Waiter
-from holdfast_shard.machine.timers import NEVER
-from holdfast_shard.machine.work import SERVE
+from holdfast_shard.machine.table.lock_table import LockTable
+from holdfast_shard.machine.table.rows import (
+    OFFER,
+    POOLS,
+    DelegatedHold,
+    Hold,
+    Lease,
+    Lock,
+    Mark,
+    Session,
+    Tenant,
+    Waiter,
+)
+from holdfast_shard.machine.table.timers import NEVER
+from holdfast_shard.machine.table.work import SERVE
 from tests.shard.machine.reference_book import are_nested
 
 

@@ -7,7 +7,7 @@ import sys
 
 from holdfast.protocol import limits
 from holdfast_shard.machine import LockMachine
-from holdfast_shard.machine.work import TREE_STEPS
+from holdfast_shard.machine.table.work import TREE_STEPS
 
 
 def bytes_of(machine: LockMachine, number: int) -> int:

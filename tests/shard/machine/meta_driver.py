@@ -17,13 +17,13 @@ from holdfast.protocol.changes import (
     CreateTenant,
 )
 from holdfast.protocol.frames import Answers, Kind, Options, Status, decode_answer_list, encode
-from holdfast.protocol.join_tokens import JoinToken, new_join_token
 from holdfast.protocol.levels import NEWEST
 from holdfast.protocol.messages import GroupRecord, MetaRecord, NodeRecord
+from holdfast.protocol.security.join_tokens import JoinToken, new_join_token
 from holdfast.protocol.tenants import PLANS, ApiKey, KeyRole, Quotas, Tenant
 from holdfast_shard.machine import MetaMachine, build_entry
-from holdfast_shard.machine.joins import Join
-from holdfast_shard.machine.layout import Arrangement, Record
+from holdfast_shard.machine.meta_state.joins import Join
+from holdfast_shard.machine.meta_state.layout import Arrangement, Record
 from tests.shard.machine.driver import Op, frame, section
 from tests.support.tenants import OPERATOR_KEY, TENANT_KEY, key_of, key_text, meta_of
 

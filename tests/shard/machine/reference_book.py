@@ -13,7 +13,7 @@ from math import inf
 from holdfast.protocol.frames import EventKind, MarkKind, Mode, Reason, Status
 from holdfast.protocol.levels import TOKENS_PER_SECOND_BITS
 from holdfast.protocol.limits import CLIENT_IDLE_MS, ENDED_REASON_MS, HOLDERS_PER_LOCK_MAX, REQUEST_ID_MS, SETTLE_MS_MAX
-from holdfast_shard.machine.expiry import FREED_PER_TURN
+from holdfast_shard.machine.handlers.expiry import FREED_PER_TURN
 from tests.shard.machine.reference_rows import Allotted, Client, Diary, Ended, Hold, Lease, Mark, Name, Waiter
 
 

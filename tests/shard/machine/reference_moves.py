@@ -10,8 +10,8 @@ from dataclasses import dataclass, replace
 
 from holdfast.protocol.frames import GONE, MarkKind, Mode, Reason, Status
 from holdfast.protocol.names import slot_of
+from holdfast_shard.machine.meta_state.quota_shares import version_after_move
 from holdfast_shard.machine.move_records import EndOldClaims, ExportSlots, ImportSlots, MoveResult, PauseSlots
-from holdfast_shard.machine.quota_shares import version_after_move
 from tests.shard.machine.reference_book import Book
 from tests.shard.machine.reference_rows import Allotted, Client, Hold, Mark, Name, Waiter
 

@@ -21,7 +21,7 @@ from holdfast.protocol.errors import Code
 from holdfast.protocol.levels import DISTRIBUTED, OLDEST
 from holdfast.protocol.limits import API_KEY_LIFETIME_MS_MAX, API_KEY_LIFETIME_MS_MIN, KEYS_PER_TENANT_MAX, TENANTS_MAX
 from holdfast.protocol.tenants import KeyRole
-from holdfast_shard.machine import tenancy
+from holdfast_shard.machine.meta_state import tenancy
 from tests.shard.machine.meta_driver import OWNER, RULER, Meta, create, new
 from tests.support.sampling import mostly_long
 

@@ -17,7 +17,7 @@ from hypothesis import strategies as st
 from holdfast.protocol import limits
 from holdfast.protocol.frames import SDK_HELD, Kind, Options
 from holdfast_shard.machine import LockMachine, NewerRelease, build_entry
-from holdfast_shard.machine.snapshot_writer import CHUNK_BYTES
+from holdfast_shard.machine.snapshots.writer import CHUNK_BYTES
 from tests.shard.machine import invariants
 from tests.shard.machine.driver import GENESIS, Client, Cluster, Op, frame, section
 from tests.support.sampling import mostly_long

@@ -8,7 +8,9 @@ import pytest
 
 from holdfast.protocol import limits
 from holdfast.protocol.frames import GONE, SDK_HELD, EventKind, Kind, MarkKind, Mode, Options, QuotaShare, Status
-from holdfast_shard.machine import LockMachine, snapshot_reader, snapshot_writer
+from holdfast_shard.machine import LockMachine
+from holdfast_shard.machine.snapshots import reader as snapshot_reader
+from holdfast_shard.machine.snapshots import writer as snapshot_writer
 from tests.shard.machine import invariants
 from tests.shard.machine.driver import GENESIS, Client, Cluster, Op, frame, section
 from tests.shard.machine.measures import bytes_of, work_max

@@ -6,7 +6,7 @@ from dataclasses import replace
 
 from holdfast.protocol.levels import NEWEST, STAMP_MIN
 from holdfast_shard.machine import LockMachine
-from holdfast_shard.node.service import (
+from holdfast_shard.node.serving.service import (
     GroupService,
 )
 from holdfast_shard.raft import Applied, NotLeader, Proposal

@@ -11,7 +11,7 @@ import pytest
 from holdfast.protocol.changes import AuditRecord
 from holdfast.protocol.levels import NEWEST
 from holdfast.protocol.limits import AUDIT_TAIL_MAX
-from holdfast_shard.machine.audit import Audit
+from holdfast_shard.machine.meta_state.audit import Audit
 from holdfast_shard.node.meta_group import AUDIT_FILE, TAIL_BYTES, AuditFile
 from holdfast_shard.raft.disk import RealDisk
 

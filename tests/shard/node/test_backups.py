@@ -8,7 +8,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from holdfast.protocol.backup import NodeRequest, NodeResponse, OpenSnapshot, ReadSnapshot, decode_node_response
+from holdfast.protocol.admin.backup import NodeRequest, NodeResponse, OpenSnapshot, ReadSnapshot, decode_node_response
 from holdfast.protocol.frames import encode
 from holdfast_shard.node.backups import SnapshotServer
 from holdfast_shard.node.environment import Clocks

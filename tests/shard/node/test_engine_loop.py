@@ -8,11 +8,11 @@ import pytest
 
 from holdfast.servers.process import collector_paused, free_gradually
 from holdfast_shard.formation import new_formation
-from holdfast_shard.machine.rows import Hold
+from holdfast_shard.machine.table.rows import Hold
 from holdfast_shard.node.engine_loop import EngineLoop
 from holdfast_shard.node.environment import NodeEnvironment
 from holdfast_shard.node.process import CONFIG
-from holdfast_shard.node.requests import GroupRequest
+from holdfast_shard.node.serving.requests import GroupRequest
 from tests.shard.machine.driver import Cluster
 from tests.simulation.disk import SimDisk
 from tests.support.polling import until

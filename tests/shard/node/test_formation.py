@@ -15,8 +15,8 @@ from typing import Any
 import msgspec
 import pytest
 
-from holdfast.protocol.keys import is_secret_of, split_key
 from holdfast.protocol.limits import SLOTS
+from holdfast.protocol.security.api_keys import is_secret_of, split_key
 from holdfast.servers.formation import FormationError
 from holdfast_shard.formation import (
     BEGUN_FILE,

@@ -10,9 +10,9 @@ from holdfast.protocol.layout import GroupLayout, Origin, genesis_layout
 from holdfast.protocol.levels import NEWEST, STAMP_MIN
 from holdfast.servers.address_book import Addresses
 from holdfast_shard.formation import fill_directory, new_formation
-from holdfast_shard.node import members
+from holdfast_shard.node.cluster import members
+from holdfast_shard.node.cluster.members import MEMBERS_FILE
 from holdfast_shard.node.environment import NodeEnvironment
-from holdfast_shard.node.members import MEMBERS_FILE
 from holdfast_shard.node.process import Node
 from tests.simulation.disk import SimDisk
 

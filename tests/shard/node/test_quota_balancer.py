@@ -10,7 +10,7 @@ from holdfast.protocol.frames import decode_group_request
 from holdfast.protocol.levels import HARDENED
 from holdfast.protocol.tenants import Quotas
 from holdfast_shard.machine import META_GROUP
-from holdfast_shard.machine.quota_shares import NOTHING, QuotaShares, Report, Usage, decode_report
+from holdfast_shard.machine.meta_state.quota_shares import NOTHING, QuotaShares, Report, Usage, decode_report
 from holdfast_shard.node import quotas
 
 TENANTS, GROUPS = 100, 6

@@ -23,7 +23,7 @@ from holdfast_shard.formation import (
     note_layout_version,
     write_directory,
 )
-from holdfast_shard.node.members import MEMBERS_FILE, read_members, write_members
+from holdfast_shard.node.cluster.members import MEMBERS_FILE, read_members, write_members
 from holdfast_shard.raft.disk import DirectoryInUse, RealDisk
 from holdfast_shard.raft.journal import Journal
 from holdfast_shard.replacement import replace_node

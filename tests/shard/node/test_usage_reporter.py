@@ -10,7 +10,7 @@ import pytest
 from holdfast.protocol.frames import GONE, Kind, Options, QuotaShare, Status
 from holdfast.protocol.limits import CLIENT_IDLE_MS
 from holdfast_shard.machine import Genesis, LockMachine
-from holdfast_shard.machine.quota_shares import Report, Usage
+from holdfast_shard.machine.meta_state.quota_shares import Report, Usage
 from holdfast_shard.node.quotas import PROMPT_S, SCAN_S, WANTED_S, UsageReporter
 from tests.shard.machine.driver import ALL_SLOTS, Cluster, Op, frame, section
 

@@ -9,7 +9,7 @@ from dataclasses import dataclass, replace
 import holdfast
 from holdfast.protocol.levels import COORDINATING, HARDENED
 from holdfast.protocol.limits import WAIT_MS_MAX
-from holdfast.protocol.lockid import LockID
+from holdfast.protocol.security.lockid import LockID
 from tests.simulation.loop import Process
 from tests.simulation.plan import Plan, Step
 from tests.simulation.processes import TIMEOUT_S

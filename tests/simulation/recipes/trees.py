@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from holdfast.protocol.frames import Mode
 from holdfast_shard.machine import LockMachine
-from holdfast_shard.machine.rows import Hold, Waiter
+from holdfast_shard.machine.table.rows import Hold, Waiter
 from tests.simulation.entries import Place, row_of
 from tests.simulation.plan import TREE, Plan, Step
 from tests.simulation.recipes.program import Program, Recipe

@@ -12,7 +12,7 @@ import pytest
 
 from holdfast.core import channel
 from holdfast_router.dispatch import group
-from holdfast_shard.machine import lock_table
+from holdfast_shard.machine.table import lock_table
 
 from .fresh import ROOT, TESTING, Fresh
 

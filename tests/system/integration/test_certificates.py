@@ -19,14 +19,14 @@ import holdfast
 from holdfast.cluster import LocalCluster, Shape
 from holdfast.cluster.certificates import make_certificates
 from holdfast.protocol.frames import encode
-from holdfast.protocol.join_tokens import new_join_token
 from holdfast.protocol.levels import KNOWN
 from holdfast.protocol.limits import PROTOCOL_VERSION
 from holdfast.protocol.messages import Hello, Msg, Refusal, Role, decode_refusal
+from holdfast.protocol.security.join_tokens import new_join_token
+from holdfast.protocol.security.tls import Certificates, TlsFiles, node_name
 from holdfast.protocol.stream import Splitter, pack
-from holdfast.protocol.tls import Certificates, TlsFiles, node_name
 from holdfast_shard.formation import new_formation, write_formation
-from holdfast_shard.node.joining import JoinRefused, JoinSettings, join
+from holdfast_shard.node.cluster.joining import JoinRefused, JoinSettings, join
 from tests.simulation.disk import SimDisk
 from tests.support.polling import wait_until
 from tests.support.ports import free_ports

@@ -7,7 +7,7 @@ import os
 import pytest
 
 import holdfast.admin
-from holdfast.cli import recover as command
+from holdfast.cli.commands import recover as command
 from holdfast.cli.program import run_program
 from holdfast.cluster import LocalCluster, Shape
 from holdfast.protocol.limits import KEYS_PER_TENANT_MAX

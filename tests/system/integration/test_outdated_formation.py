@@ -7,7 +7,7 @@ import os
 import pytest
 
 from holdfast.cluster import LocalCluster, Shape
-from holdfast.protocol.tls import Certificates, TlsFiles
+from holdfast.protocol.security.tls import Certificates, TlsFiles
 from holdfast.servers.formation import read_formation
 from holdfast_router.process import Router
 from tests.support.polling import until

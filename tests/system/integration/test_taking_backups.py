@@ -13,11 +13,11 @@ import pytest
 
 import holdfast.admin
 import holdfast.sync
-from holdfast.cli.backup import checked
+from holdfast.cli.commands.backup import checked
 from holdfast.cli.program import run_program
 from holdfast.cluster import LocalCluster, Shape
 from holdfast.fencing import TokenTooOld
-from holdfast.protocol.backup import OpenSnapshot, ReadSnapshot, decode_node_response
+from holdfast.protocol.admin.backup import OpenSnapshot, ReadSnapshot, decode_node_response
 from holdfast.protocol.frames import encode
 from holdfast.protocol.messages import Msg
 from tests.shard.node.processes import Caller, until_leads

@@ -17,7 +17,7 @@ import pytest
 import holdfast
 import holdfast.admin
 from holdfast.errors import Forbidden, InvalidArgument, NotFound
-from holdfast.protocol.administration import TenantMade
+from holdfast.protocol.admin.requests import TenantMade
 from holdfast.protocol.errors import Code
 from holdfast.protocol.frames import Answers, Kind
 from holdfast.protocol.limits import CLAIM_NAMES_MAX, CONTENDED_SHOWN_MAX, HISTORY_MAX

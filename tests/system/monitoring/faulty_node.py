@@ -13,7 +13,7 @@ from typing import Any
 
 from holdfast_shard.__main__ import main
 from holdfast_shard.machine import LockMachine
-from holdfast_shard.node.old_copies import WriteNumbers
+from holdfast_shard.node.cluster.old_copies import WriteNumbers
 from holdfast_shard.raft import append_file
 from holdfast_shard.raft.log import Durability
 

@@ -14,7 +14,9 @@ import msgspec
 from holdfast.protocol import limits
 from holdfast.protocol.frames import QuotaShare
 from holdfast.protocol.messages import decode_meta
-from holdfast_shard.machine import Genesis, LockMachine, MetaMachine, acquire, work
+from holdfast_shard.machine import Genesis, LockMachine, MetaMachine
+from holdfast_shard.machine.handlers import acquire
+from holdfast_shard.machine.table import work
 from tests.support.tenants import meta_of
 
 LIMITS = {

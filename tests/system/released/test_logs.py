@@ -17,9 +17,9 @@ from holdfast.protocol.changes import Action, decode_change
 from holdfast.protocol.frames import FIRST_READ, Kind, Options, Status, decode_answer_list, decode_attributed
 from holdfast.protocol.levels import HARDENED, NEWEST, OLDEST
 from holdfast_shard.machine.base import parse_entry
-from holdfast_shard.machine.layout import Record, decode_arrangement
+from holdfast_shard.machine.meta_state.layout import Record, decode_arrangement
+from holdfast_shard.machine.meta_state.slot_moves import Move, MoveEnd, decode_move_record
 from holdfast_shard.machine.move_records import ImportSlots, MovedRow, MoveStep, decode_move_step
-from holdfast_shard.machine.slot_moves import Move, MoveEnd, decode_move_record
 
 from .record import LOGS
 from .replay import LIMITS, limits_set_to, machine_for, read

@@ -14,17 +14,17 @@ import pytest
 
 import holdfast_shard.machine
 from holdfast.protocol.changes import Change, Changed, CreateKey, CreateTenant, RotateKey, SetTenant
-from holdfast.protocol.characters import PYTHONS
 from holdfast.protocol.errors import Code
 from holdfast.protocol.frames import Kind, Options, Status, decode_answer_list, encode
-from holdfast.protocol.keys import DIGEST_BYTES, SALT_BYTES
 from holdfast.protocol.levels import COORDINATING, HARDENED
 from holdfast.protocol.limits import DISPLAY_BYTES_MAX
 from holdfast.protocol.messages import NodeRecord
+from holdfast.protocol.security.api_keys import DIGEST_BYTES, SALT_BYTES
 from holdfast.protocol.tenants import PLANS, KeyRole
+from holdfast.protocol.text.characters import PYTHONS
 from holdfast_shard.formation import new_formation, write_directory
 from holdfast_shard.machine import Control, MetaMachine, build_entry
-from holdfast_shard.machine.text_rules import PythonUnknown, quoted
+from holdfast_shard.machine.meta_state.text_rules import PythonUnknown, quoted
 from tests.shard.machine.driver import Op, frame, section
 from tests.shard.node.processes import Caller, NodeProcess, Refused, operate, run, until_leads
 from tests.support.ports import free_addresses

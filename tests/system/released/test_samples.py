@@ -14,7 +14,7 @@ from holdfast.agent.saved import Passed, SavedAgent
 from holdfast.cluster import LocalCluster
 from holdfast.fencing import TokenTooOld, files
 from holdfast_shard.formation import caught_up_groups, load_directory
-from holdfast_shard.node.members import read_members
+from holdfast_shard.node.cluster.members import read_members
 from holdfast_shard.raft.disk import RealDisk
 from tests.support.polling import until
 from tests.support.ports import free_addresses

@@ -8,8 +8,8 @@ import re
 from collections.abc import Awaitable, Callable
 from typing import Final
 
-from holdfast.protocol.addresses import join_address
-from holdfast.protocol.tls import Certificates
+from holdfast.protocol.security.tls import Certificates
+from holdfast.protocol.text.addresses import join_address
 from holdfast.servers.connections import Acceptor
 from holdfast.servers.logs import LogThrottle
 

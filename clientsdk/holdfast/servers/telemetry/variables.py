@@ -16,7 +16,7 @@ from contextlib import suppress
 from typing import Final, TypeVar
 from urllib.parse import urlsplit
 
-from holdfast.protocol.typed import variable
+from holdfast.protocol.text.values import variable
 
 INTEGER_MAX: Final = 2**31 - 1
 

@@ -1,0 +1,1 @@
+"""The transports from a process to its machine's agent."""

@@ -1,0 +1,324 @@
+"""The asyncio transport for ``held_by="agent"``. The agent holds ordinary locks, and forwards all other requests."""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import logging
+import secrets
+from collections.abc import Awaitable, Callable
+from math import inf
+from typing import Final
+
+from holdfast._transport.agent import steps
+from holdfast._transport.agent.steps import Suspension
+from holdfast._transport.agent.stream import AgentStream, Lane, connect
+from holdfast._transport.aio import Link
+from holdfast._transport.api_keys import source_of
+from holdfast._transport.forgotten import RECHECK_S
+from holdfast._transport.url import Address
+from holdfast._util.clock import boottime_ms, wall_ms
+from holdfast._util.process_id import PROCESS, this_process
+from holdfast.core.agent import AgentCore
+from holdfast.core.agent_hold import REFRESH_AFTER, AgentHold
+from holdfast.core.agent_keys import KeyFollower
+from holdfast.core.agent_pool import Connection, Step
+from holdfast.core.client import LOOK_MS
+from holdfast.core.lease import RENEWALS_PER_TTL
+from holdfast.core.lock import HELD, Listener
+from holdfast.core.runtime import GRAIN_MS, Waiter, fail, settle
+from holdfast.errors import HoldfastError
+from holdfast.protocol.agent import AgentMsg, Lost, Release
+from holdfast.protocol.frames import encode
+from holdfast.protocol.limits import PROTOCOL_VERSION
+from holdfast.protocol.messages import Hello, Role
+from holdfast.protocol.security.tls import ClientTls
+
+PERIOD_MS: Final = 500.0
+BUSY_ACQUIRES: Final = 500
+BUSY_PENDING: Final = 32
+"""A client becomes busy when it starts more than ``BUSY_ACQUIRES`` acquires in a period while this many are pending.
+
+It stays busy until a period has fewer acquires. A busy client holds its locks itself, because its batches then cost
+less than the agent's work for each lock.
+"""
+RESERVE: Final = 1 - 1 / RENEWALS_PER_TTL
+"""The share of the TTL that is left when a lease is renewed. The event loop may be blocked for that long."""
+REFRESH_STEPS: Final = 100
+"""Deadlines are requested at multiples of the TTL divided by this number, so that many locks share a request."""
+
+
+class TaskHold(AgentHold):
+    """A hold whose owner is an event loop, which cannot wait for the agent when the program checks the lock.
+
+    The lock is therefore lost as soon as its known deadline has passed, as it is without an agent. The agent stops
+    renewing it when the loop has been blocked for a TTL.
+    """
+
+    __slots__ = ("_grant",)
+
+    def acquire(self, waiter: Waiter, listener: Listener | None) -> None:
+        self._grant = waiter
+        self._max_hold_ms, self._reserve_ms = min(self.ttl_ms, self._silence_limit_ms), self.ttl_ms * RESERVE
+        super().acquire(waiter, listener)
+
+    def fail_wait(self, error: HoldfastError) -> None:
+        """Fail the pending acquire with ``error``. Its lock object then cancels the request."""
+        fail(self._grant, error)
+
+    def set_deadline(self, asked_ms: float, remaining_ms: float) -> None:
+        self._alive_ms = asked_ms
+        super().set_deadline(asked_ms, remaining_ms)
+        if self.refresh_ms != inf:
+            # Ask as soon as the agent's renewal is due, and then at each step until the renewal has arrived.
+            step_ms = max(self.ttl_ms / REFRESH_STEPS, GRAIN_MS)
+            renewal_ms = max(self.deadline_ms - self.ttl_ms * RESERVE, asked_ms)
+            alive_ms = asked_ms + self._max_hold_ms * REFRESH_AFTER
+            self.refresh_ms = min(self.refresh_ms, alive_ms, (renewal_ms // step_ms + 1) * step_ms)
+
+    def wants_refresh(self, now_ms: float) -> bool:
+        # An early request would only get the same deadline again.
+        return self.state is HELD and self.refreshing_ms != inf
+
+    @property
+    def expiry_ms(self) -> float:
+        # No task relies on the lock before the acquire has returned, so the agent may still confirm a late grant.
+        return self.deadline_ms if self._grant.done() else super().expiry_ms
+
+    @property
+    def until_ms(self) -> float:
+        if self.state is not HELD or self.core.closed:
+            return 0.0
+        return self.deadline_ms if self.duration is None else self._limited_deadline_ms
+
+    def check_clock(self) -> None:
+        if self.duration is not None:
+            self.check_duration()
+        if self.deadline_ms <= self.core.clock() and not self.core.closed:
+            self.expire()
+
+
+class AgentTasks:
+    """The :class:`holdfast.core.agent.AgentTransport` for asyncio. It connects when the first lock is requested."""
+
+    start = staticmethod(steps.run)
+
+    def __init__(self, link: Link, address: Address, api_key: str, timeout_s: float) -> None:
+        self._link = link
+        self.path = address.agent
+        self.has_routers = bool(address.hosts)
+        self._stream: AgentStream | None = None
+        self._timer: asyncio.TimerHandle | None = None
+        self._is_connecting = False
+        self._queued: dict[Suspension, None] = {}
+        """The steps that wait for their turn to connect."""
+        self._is_busy = False
+        self._acquires = 0
+        self._period_ends_ms = 0.0
+        self.on_acquires: Callable[[], None] = lambda: None
+        """A callback for the first acquire of each period."""
+        keys = source_of(api_key)
+        hello = Hello(PROTOCOL_VERSION, Role.PROCESS, keys.key, identity=secrets.token_hex(16), agent="holdfast-python")
+        this_process()
+        self.core = AgentCore(self, encode(hello), timeout_s * 1000, clock=boottime_ms, wall=wall_ms, process=PROCESS)
+        if keys.has_file:
+            self.core.pool.key_file = KeyFollower(keys, self.core)
+        self.core.is_timer_passive = False
+
+    # The interface for locks and the client.
+
+    def takes_acquire(self) -> bool:
+        """Count an acquire that the agent could handle, and return whether to send it there."""
+        core, now_ms = self.core, boottime_ms()
+        if now_ms >= self._period_ends_ms:
+            self._is_busy &= self._acquires > BUSY_ACQUIRES and now_ms < self._period_ends_ms + PERIOD_MS
+            self._acquires, self._period_ends_ms = 0, now_ms + PERIOD_MS
+            self.on_acquires()
+        self._acquires += 1
+        if self._is_busy:
+            return False
+        if self._acquires > BUSY_ACQUIRES and len(core.asked) >= BUSY_PENDING:
+            self._is_busy = True
+            return False
+        if self.has_routers and not self.is_there():
+            return False
+        if not core.is_watched:
+            if self._link.reporter is not None:
+                core.on_retry = self._link.reporter.retried
+            core.watch()
+        return True
+
+    def valid_holds(self, name: str, token: int) -> list[AgentHold]:
+        return [hold for hold in self.core.holds_of(name, token) if hold.until_ms > boottime_ms()]
+
+    def close(self) -> Awaitable[object]:
+        """Start releasing all locks, and return what to await for the responses."""
+        core = self.core
+        ends = [self._finished(core.close())]
+        for key, hold in [*core.held.items()][1:]:  # The core releases one lock after another, which may take too long.
+            release = core.send_reliably(AgentMsg.RELEASE, encode(Release(*key)), core.timeout_ms, hold)
+            ends.append(self._finished(release))
+        return asyncio.gather(*ends)
+
+    def _finished(self, work: Awaitable[object]) -> asyncio.Future[None]:
+        """Start ``work`` as a step, and return a future for its end."""
+        end: asyncio.Future[None] = self._link.loop.create_future()
+
+        async def step() -> None:
+            await work
+            settle(end)
+
+        self.start(step())
+        return end
+
+    def end(self) -> None:
+        """Disconnect. The agent lets the locks expire that are still held."""
+        self.core.ready = False  # This makes the locks look for the transport that the test kit has put in its place.
+        self.core.end()
+        if self._stream is not None:
+            self._stream.fail(ConnectionAbortedError(errno.ECONNABORTED, "the client was closed"))
+        if self._timer is not None:
+            self._timer.cancel()
+
+    def leave_loop(self) -> None:
+        """Disconnect and drop all waiting steps, because the event loop will not run again."""
+        if self._stream is not None:
+            self._stream.close()
+        self.core.pool.close_idle()
+        self._is_connecting = False
+        self._queued.clear()
+
+    def forked(self) -> None:
+        self.core.forked()
+        if self._stream is not None:
+            self._stream.close(in_child=True)
+
+    # The core's transport interface.
+
+    def _later(self, delay_ms: float, callback: Callable[[], object]) -> asyncio.TimerHandle | None:
+        loop = getattr(self._link, "loop", None)
+        if loop is None or loop.is_closed() or self.core.is_forked:
+            return None
+        return self._link.loop.call_later(max(delay_ms, 0.0) / 1000, callback)
+
+    def spawn(self, step: Callable[[], Step]) -> None:
+        self.start(step())
+
+    def enqueue(self, step: Callable[[], Step]) -> None:
+        self._later(0.0, lambda: self.start(step()))
+
+    def wake(self) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+        if self.core.wake_ms != inf and not self.core.closed:
+            # Sleep only briefly, because the loop's clock does not advance while the machine is suspended.
+            self._timer = self._later(min(self.core.wake_ms - boottime_ms(), LOOK_MS), self.advance)
+
+    def advance(self) -> None:
+        """Run the core's timer if it is due, or if the machine may have been suspended."""
+        core = self.core
+        if core.closed:
+            return
+        if core.wake_ms <= boottime_ms() or core.has_jumped:
+            core.advance()
+        else:
+            self.wake()
+
+    async def dial(self, limit_ms: float, on_lost: Callable[[Lost], None]) -> Connection:
+        if self.core.closed:
+            raise ConnectionAbortedError(errno.ECONNABORTED, "the client was closed")
+        if self._stream is None or not self._stream.is_open:
+            self._link._check_confinement()
+            self.core.pool.close_idle()
+            self._stream = AgentStream(self._link.loop, self.path, on_lost, self._link.throttle_log.note)
+        return Lane(self._stream)
+
+    async def pause(self, delay_ms: float) -> None:
+        suspension = Suspension()
+        self._later(delay_ms, suspension.resume)
+        await suspension
+
+    async def exclusively(self, step: Callable[[], Awaitable[Connection]], limit_ms: float) -> Connection | None:
+        until_ms = boottime_ms() + limit_ms
+        while self._is_connecting:
+            if (left_ms := until_ms - boottime_ms()) <= 0:
+                return None
+            turn = Suspension()
+            self._queued[turn] = None
+            timer = self._later(left_ms, turn.resume)
+            await turn
+            self._queued.pop(turn, None)
+            if timer is not None:
+                timer.cancel()
+        self._is_connecting = True
+        try:
+            return await step()
+        finally:
+            self._is_connecting = False
+            if self._queued:
+                self._later(0.0, self._resume_queued)
+
+    def _resume_queued(self) -> None:
+        for turn in [*self._queued]:
+            if not self._is_connecting:
+                turn.resume()
+
+    def is_there(self) -> bool:
+        if self.core.closed:
+            return False
+        if self._stream is None or not self._stream.is_open:
+            try:
+                connect(self.path).close()
+            except OSError as error:
+                return isinstance(error, BlockingIOError)  # The agent's backlog is full.
+        return True
+
+    def cannot_listen(self, error: HoldfastError, *, is_final: bool) -> None:
+        # The other connection has the same trouble, and reports it at a higher level.
+        self._link.log(logging.DEBUG, "cannot listen for lost locks: %s", error)
+
+
+class LinkWithAgent(Link):
+    """A :class:`Link` with a second connection, which uses the agent's own protocol."""
+
+    releases_lazily = False
+
+    def __init__(self, address: Address, api_key: str, timeout_s: float, tls: ClientTls) -> None:
+        self.agent = AgentTasks(self, address, api_key, timeout_s)
+        super().__init__(address, api_key, timeout_s, tls)
+
+    def describe(self, process: bytes) -> None:
+        super().describe(process)
+        self.agent.core.pool.describe(process)
+
+    def advance(self) -> None:
+        super().advance()
+        if self.agent.core.has_jumped:
+            self.agent.advance()
+
+    async def _release_all(self) -> None:
+        if not self.agent.core.is_watched:  # The agent has never been used.
+            self.agent.end()
+            await super()._release_all()
+            return
+        released = self.agent.close()
+        await super()._release_all()
+        await released
+
+    def _end_core(self) -> None:
+        super()._end_core()
+        self.agent.end()
+
+    def _end_when_idle(self) -> None:
+        if not self.core.closing and (self.agent.core.holds_locks or self.agent.core.asked):
+            self.core.after(RECHECK_S * 1000, self._end_when_idle)
+        else:
+            super()._end_when_idle()
+
+    def _hang_up(self) -> None:
+        super()._hang_up()
+        self.agent.leave_loop()
+
+    def forked(self) -> None:
+        super().forked()
+        self.agent.forked()

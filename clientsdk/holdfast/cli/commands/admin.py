@@ -1,0 +1,177 @@
+"""``holdfast sessions``, ``holdfast audit``, and the helpers that all administrative commands share."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import AsyncIterator, Awaitable, Callable
+from typing import Annotated, TypeVar
+
+import typer
+
+import holdfast.admin
+from holdfast._util.throttling import when_admitted
+from holdfast.cli import credentials
+from holdfast.cli.durations import moment_ms
+from holdfast.cli.exits import Exit, Stop
+from holdfast.cli.integers import integer
+from holdfast.cli.output import Json, day, note, print_json, print_rows, printable
+from holdfast.errors import Forbidden
+from holdfast.protocol.admin.requests import HolderDetail, PastHoldDetail, SessionDetail, WaiterDetail
+from holdfast.protocol.text.metadata import metadata_bytes
+
+T = TypeVar("T")
+THROTTLED_S = 10.0
+"""The longest time that a command waits for the tenant's rate limit."""
+
+Tenant = Annotated[
+    str, typer.Option("--tenant", metavar="ID", help="Tenant to act on. Defaults to the tenant of your API key.")
+]
+Named = Annotated[str, typer.Argument(metavar="TENANT")]
+Reason = Annotated[str, typer.Option(help="Reason to send to the holder and to record in the audit log.")]
+
+sessions = typer.Typer(no_args_is_help=True, help="List or end the sessions of a tenant.")
+
+
+def ask(operation: Callable[[holdfast.admin.Admin], Awaitable[T]], *, as_tenant: bool = False) -> T:
+    """Call ``operation`` with a connected admin client and return its result.
+
+    The client uses the operator key if one is set, and the tenant's key otherwise. ``as_tenant`` reverses that
+    preference.
+    """
+    found = credentials.find(rules=True)
+    key = found.api_key if as_tenant and found.api_key else found.operator_key or found.api_key
+
+    async def call() -> T:
+        async with holdfast.admin.connect(found.url, key) as admin:
+            try:
+                return await when_admitted(lambda: operation(admin), THROTTLED_S)
+            except Forbidden as error:
+                if found.operator_key:
+                    raise
+                raise Stop(
+                    Exit.DENIED,
+                    f"{error}. A tenant's key was used: set HOLDFAST_OPERATOR_KEY to use the operator key",
+                ) from None
+
+    with credentials.naming_variable(found, key):
+        return asyncio.run(call())
+
+
+def collect(operation: Callable[[holdfast.admin.Admin], AsyncIterator[T]], at_most: int | None = None) -> list[T]:
+    async def all_of(admin: holdfast.admin.Admin) -> list[T]:
+        found: list[T] = []
+        async for each in operation(admin):
+            if at_most is not None and len(found) >= at_most:
+                break
+            found.append(each)
+        return found
+
+    return ask(all_of)
+
+
+def owner_of(detail: HolderDetail | WaiterDetail | PastHoldDetail | SessionDetail) -> str:
+    """Return the metadata for the "owner" column of a table."""
+    return printable(metadata_bytes(detail.metadata, detail.metadata_base64))
+
+
+@sessions.command(name="list")
+def list_sessions(tenant: Tenant = "", as_json: Json = False) -> int:
+    """List the sessions of a tenant, with one row for each group that a session has used."""
+    found = sorted(collect(lambda admin: admin.sessions(tenant)), key=lambda each: (each.session, each.group))
+    if as_json:
+        print_json(found)
+    else:
+        rows = [
+            (
+                each.session,
+                each.group,
+                f"{each.remaining_ms / 1000:.1f} s",
+                each.held,
+                each.waiting,
+                each.process or "",
+                owner_of(each),
+            )
+            for each in found
+        ]
+        print_rows(("session", "group", "remaining", "held", "waiting", "process", "owner"), rows)
+    return Exit.OK
+
+
+@sessions.command()
+def end(
+    session: Annotated[str, typer.Argument(metavar="SESSION", help="Session id (32 hexadecimal digits).")],
+    tenant: Tenant = "",
+    reason: Reason = "",
+) -> int:
+    """End a session, whichever process owns it. Its locks pass to the next waiters."""
+    ask(lambda admin: admin.end_session(session, tenant, reason=reason))
+    note("the session's owner was notified: the locks are free once it releases them or its lease expires")
+    return Exit.OK
+
+
+def audit(
+    limit: Annotated[
+        int, typer.Option(metavar="N", parser=integer(1), help="Maximum number of records to show, newest first.")
+    ] = 100,
+    tenant: Annotated[
+        str, typer.Option(metavar="ID", help="Show only records about or by this tenant, which may have been deleted.")
+    ] = "",
+    action: Annotated[str, typer.Option(help="Show only this action (key.revoke) or family of actions (key).")] = "",
+    target: Annotated[
+        str, typer.Option(help="Show only records about this lock name, session id, tenant id or key id.")
+    ] = "",
+    key_id: Annotated[str, typer.Option(metavar="KEY_ID", help="Show only actions made with this API key.")] = "",
+    since: Annotated[
+        str,
+        typer.Option(
+            metavar="WHEN",
+            help="Show records from this time on: 2026-08-01 (UTC), 2026-08-01T09:30:00Z, or an age such as 2h.",
+        ),
+    ] = "",
+    until: Annotated[
+        str, typer.Option(metavar="WHEN", help="Show records before this time, in the format of --since.")
+    ] = "",
+    as_json: Json = False,
+) -> int:
+    """Show the audit log of administrative actions.
+
+    Each record shows the time, the caller and its address, the action, and the values before and after. A tenant's key
+    shows only the records about that tenant.
+    """
+    now_ms = int(time.time() * 1000)
+    since_ms = moment_ms(since, now_ms, "--since") if since else 0
+    until_ms = max(moment_ms(until, now_ms, "--until"), 1) if until else 0  # 0 would mean that there is no bound.
+    if until and since_ms >= until_ms:
+        raise typer.BadParameter(f"--since must be before --until, got {day(since_ms)} and {day(until_ms)}")
+    found = collect(
+        lambda admin: admin.audit(
+            tenant=tenant, action=action, target=target, key=key_id, since_ms=since_ms, until_ms=until_ms
+        ),
+        limit,
+    )
+    if tenant and not found and not collect(lambda admin: admin.audit(tenant=tenant), 1):
+        ask(lambda admin: admin.tenant(tenant))  # Raises NotFound for a mistyped id.
+    if as_json:
+        print_json(found)
+        return Exit.OK
+    rows = [
+        (
+            record["seq"], day(record["when_ms"]), record["actor"]["tenant"], record["actor"]["key_name"],
+            record["address"], record["action"], record["target"], _difference(record["before"], record["after"]),
+        )
+        for record in found
+    ]  # fmt: skip
+    print_rows(("seq", "when", "tenant", "key", "from", "action", "target", "change"), rows)
+    if not found and any((tenant, action, target, key_id, since, until)):
+        note("no record matches these filters")
+    return Exit.OK
+
+
+def _difference(before: dict[str, str | int], after: dict[str, str | int]) -> str:
+    names = [*before, *(name for name in after if name not in before)]
+    return ", ".join(
+        f"{name}: {before[name]} -> {after[name]}" if name in before and name in after
+        else f"{name}: {after[name]}" if name in after else f"no {name}"
+        for name in names
+    )  # fmt: skip

@@ -1,0 +1,328 @@
+"""``holdfast agent``: one lock client for all processes of this machine."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+import signal
+import socket
+import sys
+from collections.abc import Callable, Coroutine, Mapping
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated, Any
+
+import msgspec
+import typer
+
+from holdfast._transport.api_keys import key_of_file
+from holdfast._transport.discovery import clusters_here
+from holdfast._transport.url import Address, parse_url
+from holdfast.cli.exits import Exit, Stop, exit_of
+from holdfast.cli.output import Json, print_json, print_rows
+from holdfast.errors import HoldfastError, InvalidArgument, Unavailable
+from holdfast.protocol.agent import decode_lock_refusal
+from holdfast.protocol.frames import UNREADABLE
+from holdfast.protocol.installation import install_command
+from holdfast.protocol.messages import Msg
+from holdfast.protocol.security.tls import TlsUnusable, Trust
+from holdfast.protocol.stream import Splitter, open_socket, pack
+from holdfast.servers.settings import (
+    CONFIG_HELP,
+    SHOW_HELP,
+    Configuration,
+    SettingError,
+    configure,
+    settings_of,
+)
+from holdfast.servers.startup import AddressUnavailable
+
+if TYPE_CHECKING:
+    from holdfast.agent.key_client import Settings
+    from holdfast.agent.listening import Listening
+    from holdfast.agent.saved import SavedAgent
+    from holdfast.agent.server import AgentServer
+    from holdfast.agent.telemetry import AgentTelemetry
+
+STATUS_S = 3.0
+SHOWN = {
+    "keys": ("key", "connected", "processes", "held", "awaited", "idle", "operations", "merged", "granted", "here"),
+    "processes": ("pid", "uid", "connections", "held", "awaited"),
+}
+"""The columns of the two tables that ``holdfast agent status`` prints."""
+
+log = logging.getLogger("holdfast.agent")
+agent = typer.Typer(invoke_without_command=True)
+
+
+def _option(name: str) -> Any:
+    """Return the command-line option for an agent setting. The settings module parses its value."""
+    setting = next(setting for setting in settings_of("agent") if setting.name == name)
+    return typer.Option(f"--{name}", metavar=setting.metavar, help=setting.help_of("agent"), show_default=False)
+
+
+Listen = Annotated[str | None, _option("listen")]
+
+
+@agent.callback()
+def run(
+    context: typer.Context,
+    url: Annotated[str | None, _option("url")] = None,
+    ca: Annotated[str | None, _option("ca")] = None,
+    listen: Listen = None,
+    mode: Annotated[str | None, _option("mode")] = None,
+    key_file: Annotated[list[str] | None, _option("key-file")] = None,
+    idle_locks: Annotated[str | None, _option("idle-locks")] = None,
+    max_hold: Annotated[str | None, _option("max-hold")] = None,
+    metrics: Annotated[str | None, _option("metrics")] = None,
+    tls_cert: Annotated[str | None, _option("tls-cert")] = None,
+    tls_key: Annotated[str | None, _option("tls-key")] = None,
+    tls_ca: Annotated[str | None, _option("tls-ca")] = None,
+    otlp_endpoint: Annotated[str | None, _option("otlp-endpoint")] = None,
+    trace_rate: Annotated[str | None, _option("trace-rate")] = None,
+    plaintext: Annotated[bool, _option("plaintext")] = False,
+    log_level: Annotated[str | None, _option("log-level")] = None,
+    config: Annotated[str | None, typer.Option(metavar="FILE", help=CONFIG_HELP)] = None,
+    show_config: Annotated[bool, typer.Option("--show-config", help=SHOW_HELP)] = False,
+) -> None:
+    """Run the agent, a lock client shared by all processes on this machine, until SIGTERM or SIGINT."""
+    if context.invoked_subcommand is not None:
+        return
+    # An empty option counts as unset, like an empty variable, because unit files pass variables that may be unset.
+    given = {name: "true" if value is True else value or None for name, value in context.params.items()}
+    configuration = _configured(given)
+    if show_config:
+        print(configuration.toml())
+        return
+    _require_linux()
+    from holdfast.servers.logs import configure_logs, log_end, log_start  # noqa: PLC0415 - only the agent logs
+
+    configure_logs(configuration.values["log_level"])
+    log_start(log, configuration)
+    try:
+        _start(configuration.values, lambda: _configured(given))
+    except (Stop, HoldfastError) as error:
+        code = error.code if isinstance(error, Stop) else exit_of(error)
+        log_end(log, code, error)
+        raise typer.Exit(code) from None
+    except Exception as error:
+        log.exception("the agent failed")
+        log_end(log, 1, error)
+        raise typer.Exit(1) from None
+
+
+def _start(values: Mapping[str, Any], configured: Callable[[], Configuration]) -> None:
+    from holdfast.agent.key_client import Settings  # noqa: PLC0415 - as above
+    from holdfast.agent.listening import Listening  # noqa: PLC0415 - not available on every platform
+    from holdfast.agent.reload import passed_on  # noqa: PLC0415 - as above
+    from holdfast.servers.process import prepare  # noqa: PLC0415 - as above
+
+    prepare(log, 1)
+    address, authority = _service(values["url"], values["ca"])
+    if not address.hosts:
+        raise Stop(Exit.CONFIG, "the agent needs a router address: set HOLDFAST_URL to holdfast://HOST:PORT")
+    key_files = dict(_key_file(each) for each in values["key_file"])
+    mode = int(values["mode"], 8)
+    try:
+        passed = passed_on(mode)
+        # After a reload, keep running with an unusable CA file, because exiting would lose the clients' locks.
+        trust = Trust(authority, required=passed is None) if address.tls else None
+        listening, saved = passed or (Listening.start(values["listen"] or _path(address), mode), None)
+    except InvalidArgument as error:
+        raise Stop(Exit.CONFIG, str(error)) from None
+    server = partial(
+        _server, Address(address.hosts, address.tls, is_ordered=address.is_ordered), key_files,
+        Settings(values["idle_locks"], int(values["max_hold"] * 1000)), trust,
+    )  # fmt: skip
+    _run(_serve(server, listening, saved, values, configured))
+
+
+def _configured(given: Mapping[str, Any]) -> Configuration:
+    try:
+        configuration = configure("agent", given)
+    except SettingError as error:
+        raise Stop(Exit.USAGE, str(error)) from None
+    if configuration.values["url"]:
+        # Validate the URL before it is shown, because a user may have put an API key in it.
+        _address(configuration.values["url"])
+    return configuration
+
+
+def _run(main: Coroutine[Any, Any, None]) -> None:
+    try:
+        import uvloop  # noqa: PLC0415 - comes with the extra 'server'
+    except ModuleNotFoundError:
+        asyncio.run(main)
+    else:
+        uvloop.run(main)
+
+
+def _server(address: Address, key_files: dict[int, str], settings: Settings, trust: Trust | None) -> AgentServer:
+    from holdfast.agent.server import AgentServer  # noqa: PLC0415 - as above
+
+    return AgentServer(address, key_files, settings, trust)
+
+
+async def _serve(
+    make_server: Callable[[], AgentServer],
+    listening: Listening,
+    saved: SavedAgent | None,
+    values: Mapping[str, Any],
+    configured: Callable[[], Configuration],
+) -> None:
+    from holdfast.agent.reload import SIGNALS, reload  # noqa: PLC0415 - as above
+    from holdfast.servers.process import settle_collector  # noqa: PLC0415 - as above
+
+    signals: asyncio.Queue[int] = asyncio.Queue()
+    for number in SIGNALS:
+        asyncio.get_running_loop().add_signal_handler(number, signals.put_nowait, number)
+    # Block the signals in all other threads, so that during a reload they stay pending for the new program.
+    block_signals = partial(signal.pthread_sigmask, signal.SIG_BLOCK, SIGNALS)
+    asyncio.get_running_loop().set_default_executor(ThreadPoolExecutor(initializer=block_signals))
+    block_signals()
+    server = make_server()
+    telemetry = None
+    try:
+        telemetry = _telemetry(server, values, listening.path)
+        if telemetry is not None:
+            await telemetry.listen()
+    except (SettingError, AddressUnavailable) as error:
+        if saved is None:
+            listening.remove()
+            raise Stop(Exit.CONFIG if isinstance(error, SettingError) else Exit.UNAVAILABLE, str(error)) from None
+        # Keep running, because exiting would lose the clients' locks.
+        log.error("cannot start telemetry", extra={"why": str(error)})
+    signal.pthread_sigmask(signal.SIG_UNBLOCK, SIGNALS)
+    if saved is not None:
+        await server.resume(saved)
+    server.serve(listening.sockets)
+    log.info("the agent listens", extra={"path": str(listening.path), "instance": server.agent.instance})
+    settle_collector()
+    try:
+        while await _next_signal(signals, server, listening) == signal.SIGHUP:
+            try:
+                _check_certificates(configured().values, server.trust, telemetry)
+            except (Stop, InvalidArgument, SettingError, AddressUnavailable, TlsUnusable) as error:
+                log.error("not reloaded: %s", error)
+            else:
+                await reload(server, listening, signals.empty, telemetry.flush if telemetry is not None else None)
+    finally:
+        listening.remove()
+        await server.close()
+        if telemetry is not None:
+            await telemetry.close()
+    log.info("the agent has ended")
+
+
+def _check_certificates(values: Mapping[str, Any], trust: Trust | None, telemetry: AgentTelemetry | None) -> None:
+    """Raise an error if the next run could not load its certificates, so that this run keeps the ones it has."""
+    address, authority = _service(values["url"], values["ca"])
+    wanted = Trust(authority) if address.tls else None
+    if wanted is not None and trust is not None and wanted.in_force().keys() == trust.in_force().keys():
+        trust.refresh(force=True)  # Unlike a first load, this refuses expired CAs in place of valid ones.
+    if telemetry is not None:
+        telemetry.check(values)
+
+
+async def _next_signal(signals: asyncio.Queue[int], server: AgentServer, listening: Listening) -> int:
+    """Wait for a signal, recreating the socket file if it disappears. Raise :class:`Stop` if that is impossible."""
+    from holdfast.agent.listening import CHECK_S  # noqa: PLC0415 - as above
+
+    while True:
+        try:
+            listening.restore(server.accept_from)
+        except InvalidArgument as error:
+            raise Stop(Exit.CONFIG, str(error)) from None
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(CHECK_S):
+                return await signals.get()
+
+
+def _require_linux() -> None:
+    if sys.platform != "linux":
+        raise Stop(Exit.CONFIG, "the agent runs only on Linux")
+
+
+def _telemetry(server: AgentServer, values: Mapping[str, Any], path: Path) -> AgentTelemetry | None:
+    """Return the agent's telemetry, or None if none is configured. Raises :class:`SettingError`."""
+    from holdfast.servers.telemetry import exporting  # noqa: PLC0415 - as above
+
+    otlp = exporting("agent", values["otlp_endpoint"], f"{socket.gethostname()}:{path}")
+    if otlp is None and not values["metrics"]:
+        return None
+    try:
+        from holdfast.agent.telemetry import AgentTelemetry  # noqa: PLC0415 - needs an extra
+    except ImportError:
+        raise SettingError(f"--metrics needs more packages: {install_command('telemetry')}") from None
+    return AgentTelemetry(server, values, otlp)
+
+
+def _path(address: Address) -> Path:
+    """Return the socket path at which programs with the same HOLDFAST_URL expect the agent."""
+    from holdfast.agent.listening import default_path  # noqa: PLC0415 - as above
+
+    return Path(address.agent) if address.agent else default_path()
+
+
+def _service(url: str | None, authority: Path | None) -> tuple[Address, str | None]:
+    """Return the service's address and the CA file to trust. Without a URL, use the cluster of ``holdfast up``."""
+    running = clusters_here() if not url else []
+    trusted = str(authority) if authority is not None else None
+    if len(running) == 1:
+        return _address(running[0].url), trusted or running[0].authority
+    return _address(url or ""), trusted
+
+
+def _address(url: str) -> Address:
+    try:
+        return parse_url(url)
+    except InvalidArgument as error:
+        raise Stop(Exit.CONFIG, f"HOLDFAST_URL: {error}") from None
+
+
+def _key_file(text: str) -> tuple[int, str]:
+    uid, _, file = text.partition(":")
+    key_of_file(file, "--key-file")
+    return int(uid), file
+
+
+@agent.command()
+def status(listen: Listen = None, as_json: Json = False) -> None:
+    """Show the agent's processes, locks and keys."""
+    values = _configured({"listen": listen}).values
+    address = _service(values["url"], None)[0] if values["url"] else Address((), tls=False)
+    found = _request_status(values["listen"] or _path(address))
+    if as_json:
+        print_json(found)
+        return
+    print(f"agent {found['instance']} (pid {found['pid']}), up {found['uptime_s']:g} s, {found['tunnels']} SDKs")
+    for key in found["keys"]:
+        key["merged"] = f"{key['merged'] / key['operations']:.0%}" if key["operations"] else "-"
+        key["here"] = f"{key['granted_here'] / key['granted']:.0%}" if key["granted"] else "-"
+        key["connected"] = "yes" if key["connected"] else f"no: {key.pop('trouble')}"
+    for what, columns in SHOWN.items():
+        print_rows(columns, [[row[column] for column in columns] for row in found[what]])
+
+
+def _request_status(path: Path) -> dict[str, Any]:
+    try:
+        with open_socket(str(path), 0, STATUS_S) as stream:
+            stream.sendall(pack(Msg.STATUS, 0, 1, b""))
+            return _status_in(stream)
+    except OSError as error:
+        raise Unavailable(f"no agent responds at {path}: {error.strerror or error}") from None
+    except UNREADABLE as error:
+        raise Unavailable(f"the server at {path} is not an agent: {error}") from None
+
+
+def _status_in(stream: socket.socket) -> dict[str, Any]:
+    splitter = Splitter()
+    while data := stream.recv(1 << 16):
+        for kind, _, _, body in splitter.feed(data):
+            if kind == Msg.STATUS and body is not None:
+                return msgspec.msgpack.decode(body, type=dict[str, Any])
+            if kind == Msg.REFUSED and body is not None:
+                raise decode_lock_refusal(body).error()
+    raise ConnectionError("the server closed the connection")

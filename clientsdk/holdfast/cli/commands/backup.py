@@ -1,0 +1,210 @@
+"""``holdfast backup``: writes the state of a cluster to one file.
+
+The modules of ``holdfast_shard`` are imported late, because they need the packages of the servers.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated, TypeVar
+
+import msgspec
+import typer
+
+from holdfast._transport.discovery import Credentials
+from holdfast.admin import Admin
+from holdfast.cli import credentials
+from holdfast.cli._streams import STDOUT, input_file, output_file
+from holdfast.cli.exits import Exit, Stop, raising_on_sigterm
+from holdfast.cli.output import Json, day, duration, note, print_json, printable
+from holdfast.errors import Forbidden, HoldfastError
+from holdfast.protocol.admin.backup import BackupRequest, BackupStarted, EndBackup, StartBackup
+from holdfast.protocol.admin.requests import Done
+from holdfast.protocol.limits import SLOTS
+from holdfast.protocol.text.characters import PYTHONS
+from holdfast.protocol.text.values import variable
+
+from .servers import need_servers
+
+if TYPE_CHECKING:
+    from holdfast_shard.backup.file import BackupWriter
+    from holdfast_shard.backup.summary import Summary
+
+RESPONSE_S = 15.0
+"""The timeout for each response of the router."""
+
+T = TypeVar("T")
+
+
+class _Router(Admin):
+    """An admin client that sends the requests of a backup from synchronous code."""
+
+    def __init__(self, runner: asyncio.Runner, found: Credentials, key: str) -> None:
+        super().__init__(credentials.address_of(found), key, RESPONSE_S, None)
+        self._runner = runner
+
+    def call(self, request: BackupRequest, kind: type[T]) -> T:
+        return self._runner.run(self._request_newer(request, kind))
+
+
+def backup(
+    file: Annotated[
+        str,
+        typer.Argument(metavar="FILE", help="File to write, or - for standard output. An earlier backup is replaced."),
+    ],
+    data: Annotated[
+        list[Path] | None,
+        typer.Option(
+            "--data",
+            metavar="DIR",
+            help="Read the data directory of a stopped node instead of a running cluster. Repeat it for each node.",
+        ),
+    ] = None,
+    fill: Annotated[
+        str | None,
+        typer.Option(
+            "--fill", metavar="FILE", help="Earlier backup with the groups that --data lacks, or - for standard input."
+        ),
+    ] = None,
+    yes: Annotated[
+        bool, typer.Option("--yes", help="Accept missing slots, and replace FILE even if it is not a backup.")
+    ] = False,
+    as_json: Json = False,
+) -> int:
+    """Write the tenants, API keys and marks of a cluster to a file, from which 'holdfast restore' forms a new cluster.
+
+    The cluster keeps serving, and the command requires the operator key. With --data it needs neither a running
+    cluster nor a key.
+    """
+    if fill is not None and not data:
+        raise typer.BadParameter("--fill requires --data, because a running cluster has all its groups")
+    need_servers()
+    from holdfast_shard.backup.file import is_replaceable  # noqa: PLC0415 - needs the server extra
+
+    with (
+        _unusable_stops(),
+        output_file(file) as path,
+        contextlib.nullcontext() if fill is None else input_file(fill) as earlier,
+    ):
+        if path.exists() and not path.is_file():
+            raise Stop(Exit.CONFIG, f"{file} must be a regular file or not exist yet: specify the name of a file")
+        if not is_replaceable(path):
+            _confirm(f"{file} exists and is not a backup", "choose another name, or replace it with --yes", yes=yes)
+        with raising_on_sigterm():
+            summary = _from_directories(path, data, earlier, yes=yes) if data else _from_cluster(path, yes=yes)
+    if file in STDOUT:
+        with contextlib.redirect_stdout(sys.stderr):
+            show(msgspec.structs.replace(summary, file=file), as_json)
+    else:
+        show(summary, as_json)
+    return Exit.OK
+
+
+def _from_cluster(file: Path, *, yes: bool) -> Summary:
+    from holdfast_shard.backup.download import download  # noqa: PLC0415 - needs the server extra
+    from holdfast_shard.backup.file import BackupWriter  # noqa: PLC0415 - needs the server extra
+
+    found = credentials.find(rules=True)
+    key = found.operator_key or found.api_key
+    with credentials.naming_variable(found, key), asyncio.Runner() as runner:
+        router = _Router(runner, found, key)
+        try:
+            try:
+                started = router.call(StartBackup(), BackupStarted)
+            except Forbidden as error:
+                raise Stop(Exit.DENIED, f"{error}. Set HOLDFAST_OPERATOR_KEY to a key with the role admin") from None
+            with BackupWriter(file, started.cluster) as writer:
+                download(router, writer, note)
+                summary = _finish(writer, file, yes=yes)
+            try:
+                router.call(EndBackup(summary.bytes), Done)
+            except HoldfastError as error:
+                note(f"the backup is complete, but the audit log may not show that: {error}")
+            return summary
+        finally:
+            runner.run(router.close())
+
+
+def _from_directories(file: Path, data: list[Path], fill: Path | None, *, yes: bool) -> Summary:
+    from holdfast_shard.backup.directories import GroupsMissing, Survivors  # noqa: PLC0415 - needs the server extra
+    from holdfast_shard.backup.file import Backup, BackupWriter  # noqa: PLC0415 - needs the server extra
+
+    python = variable("HOLDFAST_REPLAY_AS_PYTHON") or None
+    if python is not None and python not in PYTHONS:
+        raise Stop(Exit.CONFIG, f"HOLDFAST_REPLAY_AS_PYTHON must be one of {', '.join(PYTHONS)}, got {python!r}")
+    with (
+        contextlib.nullcontext() if fill is None else Backup(fill) as earlier,
+        Survivors(data, earlier, note, python) as survivors,
+        BackupWriter(file, survivors.cluster) as writer,
+    ):
+        try:
+            survivors.write(writer)
+        except GroupsMissing as error:
+            raise Stop(Exit.NO, str(error)) from None
+        return _finish(writer, file, yes=yes)
+
+
+def _finish(writer: BackupWriter, file: Path, *, yes: bool) -> Summary:
+    """Read the new backup as a restore would, and only then let it replace ``file``."""
+    note("checking the backup")
+    summary = checked(writer.seal())
+    if summary.slots_missing:
+        _confirm(
+            f"{summary.slots_missing} of {SLOTS} slots are missing, so their marks and Redis keys are lost",
+            "add the directory of another node with --data or an earlier backup with --fill, or accept that with --yes",
+            yes=yes,
+        )
+    writer.finish()
+    return msgspec.structs.replace(summary, file=str(file))
+
+
+def _confirm(problem: str, remedy: str, *, yes: bool) -> None:
+    if yes:
+        note(problem)
+    elif not (sys.stdin and sys.stdin.isatty() and typer.confirm(f"{problem}. Continue?", err=True)):
+        raise Stop(Exit.NO, f"{problem}: {remedy}")
+
+
+@contextlib.contextmanager
+def _unusable_stops() -> Iterator[None]:
+    from holdfast_shard.backup.file import BackupUnusable  # noqa: PLC0415 - needs the server extra
+
+    try:
+        yield
+    except (BackupUnusable, PermissionError) as error:
+        raise Stop(Exit.CONFIG, str(error)) from None
+
+
+def checked(file: Path) -> Summary:
+    """Check a backup file and return its summary. Raises :class:`Stop` (CONFIG) if the file is unusable."""
+    need_servers()
+    from holdfast_shard.backup.file import Backup  # noqa: PLC0415 - needs the server extra
+    from holdfast_shard.backup.summary import summarize  # noqa: PLC0415 - needs the server extra
+
+    with _unusable_stops(), Backup(file) as opened:
+        return summarize(opened)
+
+
+def show(summary: Summary, as_json: bool) -> None:
+    """Print the summary of a backup."""
+    if as_json:
+        print_json(summary)
+        return
+    lines = {
+        "file": f"{summary.file} ({summary.bytes:,} bytes)",
+        "cluster": f"{summary.cluster} (level {summary.level})",
+        "taken": day(summary.taken_ms),
+        "groups": summary.groups,
+        "tenants": summary.tenants,
+        "keys": summary.keys,
+        "marks": f"{summary.marks:,}",
+        "Redis keys": f"{summary.redis_keys:,}",
+        "longest lease": duration(summary.longest_lease_ms),
+        "slots missing": summary.slots_missing,
+    }
+    for label, value in lines.items():
+        print(f"{label:<15}{printable(str(value))}")

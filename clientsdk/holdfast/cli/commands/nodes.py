@@ -1,0 +1,101 @@
+"""``holdfast node remove`` and ``holdfast node token``: let nodes leave and join a running cluster."""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import Annotated
+
+import typer
+
+from holdfast.cli.confirmation import Yes
+from holdfast.cli.durations import seconds
+from holdfast.cli.exits import Exit, Stop
+from holdfast.cli.integers import integer
+from holdfast.cli.output import Json, day, note, print_json, printable
+from holdfast.protocol.admin.cluster import ClusterInfo
+from holdfast.protocol.limits import JOIN_TTL_MS_DEFAULT
+from holdfast.protocol.text.values import cleaned
+
+from .admin import ask
+from .cluster import TIMEOUT, NoWait, Timeout, change
+
+
+def remove(
+    node: Annotated[
+        int, typer.Argument(metavar="N", parser=integer(1), help="Number of the node, as in 'holdfast cluster show'.")
+    ],
+    cancel: Annotated[bool, typer.Option("--cancel", help="Keep a node that is still leaving.")] = False,
+    yes: Yes = False,
+    no_wait: NoWait = False,
+    timeout: Timeout = TIMEOUT,
+    as_json: Json = False,
+) -> int:
+    """Move all replicas off a node, and remove it from the cluster for good.
+
+    The node may be running or down. This requires the operator key. The removal continues if this command is
+    interrupted. The exit code is 1 if it is refused, and 75 if the cluster has not settled in time.
+    """
+    state = change(
+        lambda admin: admin.remove_node(node, cancel=cancel),
+        None if yes else partial(_consequences, node, cancel=cancel),
+        no_wait=no_wait,
+        timeout=timeout,
+        as_json=as_json,
+    )
+    if all(each.node != node for each in state.nodes):
+        note(f"node {node} has left the cluster: erase its disk, which still holds the cluster's secret")
+    elif not (cancel or no_wait):
+        raise Stop(Exit.NO, f"node {node} stays, because its removal was cancelled: see 'holdfast audit --action node'")
+    return Exit.OK
+
+
+def _consequences(number: int, state: ClusterInfo, *, cancel: bool) -> str:
+    node = next((each for each in state.nodes if each.node == number), None)
+    if node is None:
+        return f"Cluster {state.cluster} has no node {number}."
+    name = f"Node {number} at {printable(node.address)}, which is {'up' if node.up else 'down'},"
+    if cancel:
+        return f"{name} will stay in cluster {state.cluster}."
+    return (
+        f"{name} will leave cluster {state.cluster}, and its replicas will move to other nodes.\n"
+        "It can then return only with an empty directory, as a new node."
+    )
+
+
+def token(
+    ttl: Annotated[
+        str | None,
+        typer.Option(metavar="DURATION|never", help="How long the token is valid (default: 1h).", show_default=False),
+    ] = None,
+    revoke: Annotated[str | None, typer.Option(metavar="ID", help="Revoke this token instead of creating one.")] = None,
+    as_json: Json = False,
+) -> int:
+    """Create a token with which new nodes join the cluster. The token is shown only once.
+
+    Pass it to 'holdfast node run --join' in HOLDFAST_NODE_JOIN_TOKEN. It serves any number of nodes, and is as
+    sensitive as formation.json. This requires the operator key. 'holdfast cluster show' lists the valid tokens.
+    """
+    if revoke is not None:
+        if ttl is not None:
+            raise typer.BadParameter("--ttl cannot be combined with --revoke")
+        revoked = ask(lambda admin: admin.revoke_join_token(revoke))
+        if as_json:
+            print_json({"id": revoked})
+        else:
+            note(f"revoked join token {revoked}; nodes that have joined with it stay in the cluster")
+        return Exit.OK
+    ttl_s = _ttl_s(ttl)
+    made = ask(lambda admin: admin.create_join_token(ttl=ttl_s))
+    if as_json:
+        print_json(made)
+    else:
+        end = "never expires" if made.expires_ms is None else f"expires at {day(made.expires_ms)}"
+        note(f"created join token {made.id}, which {end}; it cannot be shown again")
+        print(made.token)
+    return Exit.OK
+
+
+def _ttl_s(text: str | None) -> float | None:
+    if text is None:
+        return JOIN_TTL_MS_DEFAULT / 1000
+    return None if cleaned(text).lower() == "never" else seconds(text, "--ttl")

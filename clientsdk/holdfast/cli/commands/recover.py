@@ -1,0 +1,157 @@
+"""``holdfast key recover``: creates an operator key for an operator who has the formation file but no key."""
+
+from __future__ import annotations
+
+import asyncio
+import secrets
+import socket
+import time
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated, Final
+
+import typer
+
+from holdfast.cli.exits import Exit, Stop
+from holdfast.cli.output import Json, note, print_json
+from holdfast.protocol._key_expiry import NO_EXPIRY
+from holdfast.protocol.changes import CHANGE_ID_BYTES, Action, Change, CreateKey, Note, RotateKey
+from holdfast.protocol.errors import Code, Unavailable
+from holdfast.protocol.security.api_keys import new_key
+from holdfast.protocol.security.tls import Certificates, TlsFiles, TlsUnusable
+from holdfast.protocol.tenants import OPERATOR, ApiKey, KeyRole
+from holdfast.protocol.text.addresses import is_loopback, split_address, typed_addresses
+from holdfast.protocol.text.values import typed_path
+
+if TYPE_CHECKING:
+    from holdfast.servers.meta_leader import MetaLeader
+
+WAIT_S: Final = 20.0
+KEY_NAME: Final = "recovered"
+
+
+def recover(
+    formation: Annotated[str, typer.Option(metavar="FILE", help="Path of the cluster's formation.json.")],
+    join: Annotated[
+        str | None,
+        typer.Option(metavar="HOST:PORT,...", help="Addresses of nodes, if those in the formation file are outdated."),
+    ] = None,
+    tls_cert: Annotated[str | None, typer.Option(metavar="FILE", help="Certificate of a router or node.")] = None,
+    tls_key: Annotated[str | None, typer.Option(metavar="FILE", help="Private key of that certificate.")] = None,
+    tls_ca: Annotated[str | None, typer.Option(metavar="FILE", help="CA that signed the nodes' certificates.")] = None,
+    plaintext: Annotated[
+        bool, typer.Option("--plaintext", help="Allow connections to other machines without TLS.")
+    ] = False,
+    as_json: Json = False,
+) -> int:
+    """Create a new operator key when the old ones are lost. The key is shown only once.
+
+    This command connects to the nodes as a router does, so it needs the formation file and, with TLS, a router's
+    certificate. It is recorded in the audit log. The old keys stay valid until you revoke them.
+    """
+    # Other commands must not pay for importing the code of the servers.
+    from holdfast.servers.formation import FormationError, read_formation  # noqa: PLC0415 - slow to import
+    from holdfast.servers.meta_leader import MetaLeader  # noqa: PLC0415 - slow to import
+
+    tls = _certificates(tls_cert, tls_key, tls_ca, plaintext=plaintext)
+    given = None if join is None else _addresses(join)
+    try:
+        found = read_formation(_path("--formation", formation))
+    except FormationError as error:
+        raise Stop(Exit.CONFIG, str(error)) from None
+    addresses = given or [node.address for node in found.nodes]
+    if tls is None and not plaintext:
+        _require_loopback(addresses)
+    key, text = new_key(KEY_NAME, KeyRole.ADMIN, "", int(time.time() * 1000))
+    asyncio.run(_recover(MetaLeader(found, addresses, tls, plaintext=plaintext), key))
+    if as_json:
+        print_json({"id": key.id, "operator_key": text})
+    else:
+        note(f"created operator key {key.id}; save it now, because it cannot be shown again, and revoke the lost keys")
+        print(text)
+    return Exit.OK
+
+
+def _path(option: str, text: str) -> Path:
+    try:
+        return typed_path(text)
+    except ValueError as error:
+        raise Stop(Exit.USAGE, f"{option} {error}") from None
+
+
+def _addresses(text: str) -> list[str]:
+    try:
+        return typed_addresses(text)
+    except ValueError as error:
+        raise typer.BadParameter(str(error), param_hint="--join") from None
+
+
+def _certificates(cert: str | None, key: str | None, ca: str | None, *, plaintext: bool) -> Certificates | None:
+    if cert is None and key is None and ca is None:
+        return None
+    if cert is None or key is None or ca is None:
+        raise typer.BadParameter("--tls-cert, --tls-key and --tls-ca must be used together")
+    if plaintext:
+        raise typer.BadParameter("--plaintext cannot be combined with --tls-cert")
+    try:
+        return Certificates(TlsFiles(_path("--tls-cert", cert), _path("--tls-key", key), _path("--tls-ca", ca)))
+    except TlsUnusable as error:
+        raise Stop(Exit.CONFIG, str(error)) from None
+
+
+def _require_loopback(addresses: list[str]) -> None:
+    for address in addresses:
+        if not is_loopback(split_address(address)[0]):
+            raise Stop(
+                Exit.USAGE,
+                f"{address} is not a loopback address, and without TLS, the cluster's secret would be sent "
+                "unencrypted: pass --tls-cert, --tls-key and --tls-ca, or --plaintext if the network is trusted",
+            )
+
+
+async def _recover(leader: MetaLeader, key: ApiKey) -> None:
+    """Store ``key`` as an operator key, or raise an error that says whether it may have been stored."""
+    try:
+        async with asyncio.timeout(WAIT_S):
+            record = await leader.record()
+    except TimeoutError:
+        raise Unavailable(
+            f"found no leader of the meta group within {WAIT_S:g} s, and changed nothing: start a majority of its "
+            f"nodes, and try again ({leader.troubles})"
+        ) from None
+    except Unavailable as error:
+        raise Unavailable(f"{error}: start the nodes, or pass --join and the TLS options that routers use") from None
+    operator = next(tenant for tenant in record.tenants if tenant.number == OPERATOR)
+    # The operator's last admin key without an expiry cannot be revoked, so there is always one.
+    lasting = (each for each in operator.keys if record.key_expiries.get(each.id, NO_EXPIRY).expires_ms is None)
+    lost = next(each for each in lasting if each.role == KeyRole.ADMIN)
+    try:
+        async with asyncio.timeout(WAIT_S):
+            await _store(leader, operator.id, lost, key)
+    except TimeoutError:
+        raise Unavailable(
+            f"the meta group did not confirm the change ({leader.troubles}): run this command again, and then revoke "
+            f"key {key.id} if it exists"
+        ) from None
+
+
+async def _store(leader: MetaLeader, operator: str, lost: ApiKey, key: ApiKey) -> None:
+    """Create ``key`` on behalf of the key ``lost``.
+
+    A router may make a change on behalf of any key, at every level. An action that needed a new level would not help an
+    operator who has lost the key before the upgrade, because ``holdfast upgrade`` requires that key.
+    """
+
+    def change(actor: str, action: Action) -> Change:
+        origin = f"key recover on {socket.gethostname()}"
+        return Change(secrets.token_bytes(CHANGE_ID_BYTES), actor, origin, key.created_ms, action)
+
+    # The meta group accepts a record without an actor only if it has an outcome.
+    record = Note(OPERATOR, "key.recover", f"key {key.id}", {"on_behalf_of": lost.id}, outcome="requested")
+    _, result = await leader.apply(change("", record), change(lost.id, CreateKey(operator, key)))
+    if result.code == Code.CONFLICT:
+        # Without a key, the operator cannot revoke one to make room.
+        (result,) = await leader.apply(change(lost.id, RotateKey(lost.id, key.id, key.salt, key.digest)))
+        if not result.code:
+            note(f"there was no room for another operator key, so the new key replaces key {lost.id}")
+    if result.code:
+        raise Stop(Exit.NO, f"the meta group rejected the new key ({result.message}): run this command again")

@@ -1,0 +1,183 @@
+"""``holdfast status``: shows the state of every router, node, group and replica."""
+
+from __future__ import annotations
+
+import sys
+import time
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from functools import partial
+from typing import Annotated
+
+import msgspec
+import typer
+from rich.console import Console
+from rich.table import Table
+
+from holdfast._transport import confinement
+from holdfast.cli import credentials
+from holdfast.cli.exits import Exit
+from holdfast.cli.output import Json, note, print_json
+from holdfast.cluster import ClusterStatus, GroupStatus, NodeStatus, fetch_status
+from holdfast.cluster.status import Percentiles, RouterStatus
+from holdfast.protocol.messages import META_GROUP
+from holdfast.servers.health import CATCH_UP_S, Finding, day_of, find_behind, find_troubles, find_warnings, replicas_of
+
+LOOK_AGAIN_S = 0.15
+"""The delay between status polls. It must exceed the 100 ms for which routers before 0.5.0 cache the status."""
+COLUMNS = (
+    *("group", "node", "pid", "role", "leader", "term", "epoch", "commit", "applied"),
+    *("slots", "held", "waiters", "digest"),
+)
+TIMING_COLUMNS = ("group", "leader", "leader changes", "commit ms", "apply ms")
+SERVER_COLUMNS = ("server", "sync ms", "loop late ms", "clock ahead s", "certificate ends")
+
+
+def status(
+    details: Annotated[
+        bool, typer.Option("--details", help="Print the group and server tables even when the output is piped.")
+    ] = False,
+    as_json: Json = False,
+) -> int:
+    """Show routers, nodes, groups and leaders.
+
+    For each replica, this shows the role, leader, term, epoch, log position, lock counts and state digest. For each
+    group, it shows leader changes and commit and apply times. For each server, it shows the state of the disk, event
+    loop, clock and certificates. It also shows which leaders the controller is waiting to move. A tenant's key shows
+    only the leaders and which nodes are up; the rest requires HOLDFAST_OPERATOR_KEY.
+
+    The exit code is 1 if a node or router does not respond, a group has no ready leader, or a replica lags or has
+    diverged. A slow disk or event loop, a wrong clock, a certificate that expires soon and a zone with the majority of
+    a group are warnings, and the exit code stays 0.
+    """
+    found = credentials.find(rules=True)
+    address, key = credentials.address_of(found), found.operator_key or found.api_key
+    confinement.check(address, key)
+    fetch = partial(fetch_status, address, key)
+    with credentials.naming_variable(found, key):
+        cluster = fetch()
+        if any(each.kind == "leaderless" for each in find_troubles(cluster)):
+            # The controller may be moving the leader, which takes a few milliseconds.
+            time.sleep(LOOK_AGAIN_S)
+            cluster = fetch()
+    troubles = [each.text for each in (*find_troubles(cluster), *_behind(cluster, fetch))]
+    warnings = [each.text for each in find_warnings(cluster)]
+    if as_json:
+        print_json({**msgspec.to_builtins(cluster), "troubles": troubles, "warnings": warnings})
+    else:
+        # Scripts that read piped output treat every line as a replica.
+        _print(cluster, details=details or sys.stdout.isatty())
+        for warning in warnings:
+            note(f"warning: {warning}")
+        for trouble in troubles:
+            note(trouble)
+    return Exit.NO if troubles else Exit.OK
+
+
+def _behind(cluster: ClusterStatus, fetch: Callable[[], ClusterStatus]) -> list[Finding]:
+    deadline = time.monotonic() + CATCH_UP_S
+    late = list(find_behind(cluster, cluster))
+    while late and time.monotonic() < deadline:
+        time.sleep(LOOK_AGAIN_S)
+        late = list(find_behind(cluster, fetch()))
+    return late
+
+
+def _print(cluster: ClusterStatus, *, details: bool) -> None:
+    # Programs read piped output line by line, so never wrap it.
+    console = Console(width=None if sys.stdout.isatty() else 200, markup=False, emoji=False)
+    pid = f" (pid {cluster.router.pid})" if cluster.whole else ""
+    # The other routers share the first line, because scripts treat every line after the heading as a replica.
+    others = ", ".join(map(_router_summary, cluster.routers[1:]))
+    heading = f"router {cluster.router.address}{pid}{f'; other routers: {others}' if others else ''}"
+    console.print(heading, highlight=False, soft_wrap=True)
+    rows = [(group, node) for node in cluster.nodes for group in node.groups]
+    rows.sort(key=lambda row: (row[0].group, row[1].node))
+    console.print(_table(COLUMNS, (_row(cluster, group, node) for group, node in rows)))
+    if cluster.whole and details:
+        console.print("", _table(TIMING_COLUMNS, _timing_rows(cluster)))
+        console.print("", _table(SERVER_COLUMNS, _server_rows(cluster)))
+        console.print("\nTimes are p50 / p99 of the latest measurements.", highlight=False)
+        for line in _controller_lines(cluster):
+            console.print(line, highlight=False, soft_wrap=True)
+
+
+def _controller_lines(cluster: ClusterStatus) -> Iterator[str]:
+    leaders = list(cluster.leaders().values())
+    for node in cluster.nodes:
+        if node.controls:
+            led = ", ".join(f"{leaders.count(each.node)} on node {each.node}" for each in cluster.nodes)
+            yield f"The controller runs on node {node.node}. Leaders: {led}."
+            yield from (f"Waiting: {text}." for text in node.waiting)
+
+
+def _router_summary(router: RouterStatus) -> str:
+    state = f"pid {router.pid}" if router.reported else "no figures" if router.up else "down"
+    return f"{router.address or router.name} ({state})"
+
+
+def _table(columns: Sequence[str], rows: Iterable[Sequence[str]]) -> Table:
+    table = Table(box=None, pad_edge=False, header_style="bold")
+    for column in columns:
+        table.add_column(column, justify="left" if column in ("role", "digest", "server") else "right", no_wrap=True)
+    for row in rows:
+        table.add_row(*row)
+    return table
+
+
+def _timing_rows(cluster: ClusterStatus) -> Iterator[tuple[str, ...]]:
+    replicas, leaders = replicas_of(cluster), cluster.leaders()
+    for group in sorted({group for group, _ in replicas}):
+        # Each node counts leader changes since its own start.
+        changes = [one.leader_changes for one in replicas.values() if one.group == group]
+        most = max((count for count in changes if count is not None), default="-")
+        leader = replicas.get((group, leaders.get(group, 0)))
+        times = (leader.commit_ms, leader.apply_ms) if leader else (None, None)
+        yield _group_name(group), str(leaders.get(group, "-")), str(most), *map(_times, times)
+
+
+def _server_rows(cluster: ClusterStatus) -> Iterator[tuple[str, ...]]:
+    for node in cluster.nodes:
+        ahead = "-" if node.clock_ahead_s is None else f"{node.clock_ahead_s:+z.2f}"
+        yield f"node {node.node}", _times(node.sync_ms), _times(node.loop_late_ms), ahead, _first_end(node)
+    for router in cluster.routers or [cluster.router]:
+        name = f"router {router.name}" if len(cluster.routers) > 1 else "router"
+        yield name, "-", _times(router.loop_late_ms), "-", _first_end(router)
+
+
+def _times(percentiles: Percentiles) -> str:
+    return "{:.2f} / {:.2f}".format(*percentiles) if percentiles else "-"
+
+
+def _first_end(server: NodeStatus | RouterStatus) -> str:
+    return day_of(min(server.certificates.values())) if server.certificates else "-"
+
+
+def _group_name(group: int) -> str:
+    return "meta" if group == META_GROUP else str(group)
+
+
+def _role(cluster: ClusterStatus, group: GroupStatus, node: int) -> str:
+    if not cluster.is_voter(group.group, node):
+        return "non-voter"
+    return group.role if group.role != "leader" or group.ready else "leader, not ready"
+
+
+def _row(cluster: ClusterStatus, group: GroupStatus, node: NodeStatus) -> tuple[str, ...]:
+    def cell(value: object) -> str:
+        return str(value) if cluster.whole else "-"
+
+    return (
+        _group_name(group.group),
+        str(node.node),
+        cell(node.pid),
+        _role(cluster, group, node.node),
+        str(group.leader or "-"),
+        str(group.term),
+        cell(group.epoch),
+        cell(group.commit),
+        cell(group.applied),
+        cell(group.slots),
+        cell(group.held),
+        cell(group.waiters),
+        cell(f"{group.digest[:8]}@{group.digest_index}"),
+    )

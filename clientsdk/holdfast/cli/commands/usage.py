@@ -1,0 +1,69 @@
+"""``holdfast usage``: shows each tenant's cumulative usage for billing, and its current quota use and latencies."""
+
+from __future__ import annotations
+
+from typing import Annotated
+
+import typer
+
+from holdfast.cli.exits import Exit
+from holdfast.cli.output import Json, duration, note, print_json, print_rows
+from holdfast.protocol.admin.requests import Percentiles
+
+from .admin import collect
+
+
+def usage(
+    tenant: Annotated[
+        str, typer.Option(metavar="ID", help="Show only this tenant. By default the operator sees all tenants.")
+    ] = "",
+    as_json: Json = False,
+) -> int:
+    """Show lock-hours, operations, quotas and latencies by tenant.
+
+    The totals survive restarts and never decrease, so bill the difference between two readings.
+    """
+    found = collect(lambda admin: admin.usage(tenant))
+    if partial := list(dict.fromkeys(name for each in found for name in each.partial)):
+        why = "a router or node has not reported"
+        if "timeouts" in partial:
+            why = "the cluster is below level 5" + (f" and {why}" if {"reads", "handover"} & set(partial) else "")
+        note(f"warning: {why}, so these figures may be too low: {', '.join(partial)}")
+    if as_json:
+        print_json(found)
+        return Exit.OK
+    print_rows(
+        ("tenant", "lock-hours", "grants", "writes", "reads", "holds ended"),
+        [
+            (each.tenant, f"{each.lock_ms / 3_600_000:.4f}", each.grants, each.writes, each.reads, _counts(each.ended))
+            for each in found
+        ],
+    )
+    print()
+    print_rows(
+        ("tenant", "quota", "used now", "limit"),
+        [(each.tenant, name, quota.used, quota.limit) for each in found for name, quota in each.quotas.items()],
+    )
+    print()
+    print_rows(
+        ("tenant", "wait p50/p99", "hold p50/p99", "hand-over p50/p99", "timeouts", "not granted", "refused"),
+        [
+            (
+                each.tenant,
+                *map(_percentiles, (each.wait, each.hold, each.handover)),
+                each.timeouts,
+                _counts(each.failed),
+                _counts(each.refusals),
+            )
+            for each in found
+        ],
+    )
+    return Exit.OK
+
+
+def _counts(counts: dict[str, int]) -> str:
+    return ", ".join(f"{name} {count}" for name, count in counts.items() if count) or "-"
+
+
+def _percentiles(found: Percentiles) -> str:
+    return f"{duration(found.p50_ms)} / {duration(found.p99_ms)}" if found.count else "-"

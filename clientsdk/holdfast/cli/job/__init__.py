@@ -1,0 +1,1 @@
+"""Runs a user's command under a lock, and stops its processes before the lease expires."""

@@ -1,0 +1,159 @@
+"""Runs a command as flock(1) does, forwards signals to it, and decides when its job has ended.
+
+With a controlling terminal the command stays in the caller's process group, so it shares the terminal, Ctrl-C and
+Ctrl-Z with the calling script and the rest of its pipeline. Without one it gets another group, so a signal to the
+caller's group reaches it only once. The job does not outlive this process (:class:`holdfast.cluster.Guardian`).
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import signal
+from collections.abc import Callable, Mapping, Sequence
+
+from holdfast.cli.exits import Signalled, exit_of_status
+from holdfast.cli.output import note
+from holdfast.cluster import Guardian
+
+from ._job import Job
+from ._terminal import GroupSignals, foreground_group
+
+_ENDING = ("TERM", "INT", "HUP", "QUIT", "USR1", "USR2", "ALRM", "VTALRM", "PROF", "XCPU", "PWR", "IO")
+FORWARDED = tuple(getattr(signal, f"SIG{name}") for name in _ENDING if hasattr(signal, f"SIG{name}"))
+"""The signals that other processes can send and that would terminate this one. They include an alarm that the caller
+set before exec."""
+_REQUESTS_TO_END = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGQUIT)
+LINGER_S = 5.0
+"""The time that a process left over from a stopped command gets to handle INT, HUP or QUIT before it receives TERM."""
+KILL_AFTER_S = 10.0
+_SETTLE_S = 0.001
+
+
+class Foreground:
+    """Runs one command and forwards signals to it. Create it inside a running event loop and call :meth:`run` once.
+
+    Signals are handled from construction until the loop closes, even after the command has exited. They therefore
+    cannot interrupt later cleanup, such as releasing the lock.
+
+    Args:
+        may_resume: Called when this process continues after being suspended. If it returns false, the job is killed.
+        grace_s: The time that the job gets to exit after a forwarded TERM or HUP. None means no limit.
+        kill_after_s: The time for which the job's other processes may outlive a command that was stopped.
+    """
+
+    def __init__(
+        self,
+        command: Sequence[str],
+        environment: Mapping[str, str],
+        guardian: Guardian,
+        *,
+        may_resume: Callable[[], bool] = lambda: True,
+        grace_s: float | None = None,
+        kill_after_s: float = KILL_AFTER_S,
+    ) -> None:
+        self._job = Job(command, {**os.environ, **environment}, guardian, self._forward)
+        self._may_resume = may_resume
+        self._grace_s = grace_s
+        self._kill_after_s = kill_after_s
+        self._group_signals: GroupSignals | None = None
+        self._loop = asyncio.get_running_loop()
+        self._running = False
+        self._doomed = False
+        self._interrupted = False
+        """Whether the user has pressed Ctrl-C."""
+        self._received: set[int] = set()
+        self._early: list[int] = []
+        """The signals that arrived before the command started."""
+        handle(self._loop, FORWARDED, self._on_signal)
+        handle(self._loop, [signal.SIGCONT], self._continued)
+
+    async def run(self) -> int:
+        """Run the command and return its exit code as a shell reports it. Raises :class:`Stop` if it cannot be run.
+
+        If the command was stopped and did not end by itself, this also waits for all its descendants.
+        """
+        has_terminal = foreground_group() is not None
+        mask = signal.pthread_sigmask(signal.SIG_BLOCK, [])
+        self._group_signals = GroupSignals() if has_terminal else None
+        try:
+            await self._job.start(own_group=not has_terminal, mask=mask, relayed=FORWARDED)
+            self._running = True
+            for number in self._early:  # Signals are still blocked in the command, so several copies merge into one.
+                self.signal(number)
+            status = await self._job.run_command()
+            # A signal may have reached both the command and this process. The loop calls its handler before a timer.
+            await asyncio.sleep(_SETTLE_S)
+            if self._was_stopped(status):
+                await self._end_descendants()
+        except BaseException:
+            self._job.abort()
+            raise
+        finally:
+            self._running = False
+            self._job.close()
+            if self._group_signals is not None:
+                self._group_signals.close()
+        if self._interrupted and status != 0:
+            return Signalled(signal.SIGINT)
+        return Signalled(-status) if -status in self._received else exit_of_status(status)
+
+    def signal(self, number: int, informed: int | None = None) -> None:
+        """Send KILL or a termination signal to the whole job, and any other signal to the command's process group.
+
+        ``informed`` is a process group that has already received the signal.
+        """
+        if not self._running:
+            self._early.append(number)
+        elif number == signal.SIGKILL:
+            self._job.kill()
+        elif number in _REQUESTS_TO_END:
+            self._job.ask_to_end(number, informed)
+        else:
+            self._job.notify(number, informed)
+
+    def doomed(self) -> None:
+        """Make :meth:`run` terminate the command's descendants and wait for them, however the command exits."""
+        self._doomed = True
+
+    def _on_signal(self, number: int) -> None:
+        self._forward(number, to_group=self._group_signals is not None and self._group_signals.take(number))
+
+    def _forward(self, number: int, *, to_group: bool = False) -> None:
+        self._received.add(number)
+        self._interrupted |= to_group and number == signal.SIGINT
+        if number in _REQUESTS_TO_END:
+            self.doomed()
+        self.signal(number, os.getpgrp() if to_group else None)
+        if number in (signal.SIGTERM, signal.SIGHUP) and self._grace_s is not None:
+            self._loop.call_later(self._grace_s, self.signal, signal.SIGKILL)
+
+    def _continued(self, number: int) -> None:
+        if not self._may_resume():
+            self.signal(signal.SIGKILL)
+
+    def _was_stopped(self, status: int) -> bool:
+        # A signal such as USR1 may only request a report. If the command later succeeds, it was not stopped.
+        return self._doomed or (bool(self._received) and status != 0) or -status in (signal.SIGKILL, *FORWARDED)
+
+    async def _end_descendants(self) -> None:
+        self._loop.call_later(self._kill_after_s, self._kill_descendants)
+        self._job.terminate_rest(patient=True)
+        explained = False
+        while not await self._job.wait_for_all(LINGER_S):
+            if not explained:
+                explained = True
+                note(f"waiting for processes that the command started: {' '.join(map(str, self._job.running()))}")
+            self._job.terminate_rest(patient=False)
+
+    def _kill_descendants(self) -> None:
+        if self._running and (pids := self._job.running()):
+            self._job.kill()
+            note(f"killed processes that outlived the command by {self._kill_after_s:g} s: {' '.join(map(str, pids))}")
+
+
+def handle(loop: asyncio.AbstractEventLoop, numbers: Sequence[int], action: Callable[[int], None]) -> None:
+    """Install ``action`` as the handler of the signals, except those that the parent ignored (``nohup``)."""
+    for number in numbers:
+        if signal.getsignal(number) is not signal.SIG_IGN:
+            loop.add_signal_handler(number, action, number)

@@ -1,0 +1,1 @@
+"""The requests and results of the admin API, and their validation."""

@@ -1,0 +1,128 @@
+"""Cleans and checks the ids, text and numbers of an administrative request.
+
+The admin client does this before it sends a request, and the router does it for every interface. The error for a
+mistyped id therefore names the mistake, and a pasted secret reaches neither the Raft log nor the audit log.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable
+from typing import Any, Final
+
+import msgspec
+
+from holdfast.protocol.changes import RevokeJoinToken
+from holdfast.protocol.errors import InvalidArgument, NotFound
+from holdfast.protocol.limits import TOKEN_MAX
+from holdfast.protocol.redact import has_key, quoted, without_secrets
+from holdfast.protocol.security.api_keys import typed_key_id
+from holdfast.protocol.security.join_tokens import typed_join_token_id
+from holdfast.protocol.text.values import cleaned
+
+from .requests import (
+    AdminRequest,
+    BreakLock,
+    CreateKey,
+    CreateTenant,
+    EndSession,
+    ListAudit,
+    SetTenant,
+    UnmarkLock,
+)
+
+AUDIT_ACTIONS: Final = (
+    *("tenant.create", "tenant.set", "tenant.suspend", "tenant.resume", "tenant.delete"),
+    *("key.create", "key.rotate", "key.revoke", "key.recover"),
+    *("lock.break", "lock.steal", "lock.unmark", "lock.flush", "session.end"),
+    *("cluster.upgrade", "cluster.set", "cluster.backup", "cluster.restore"),
+    *("node.join", "node.remove", "node.token", "node.token.revoke"),
+)
+_TENANT_ID: Final = re.compile(r"[a-z0-9][a-z0-9-]*")
+
+
+def understood(request: AdminRequest) -> AdminRequest:
+    """Return the request with its ids in their normal form.
+
+    Raises :class:`NotFound` if the id of the tenant or key to act on is malformed, because callers handle that like any
+    other id that does not exist. Raises :class:`InvalidArgument` for other invalid fields, including audit filters.
+    """
+    fields = msgspec.structs.asdict(request)
+    for name, value in fields.items():
+        _check_encodable(name, value)
+    try:
+        request = msgspec.convert(fields, type(request))
+    except msgspec.ValidationError as error:
+        raise InvalidArgument(f"an argument has the wrong type: {without_secrets(str(error))}") from None
+    if isinstance(request, CreateTenant | SetTenant | CreateKey):
+        for name in ("id", "display", "name", "prefix"):
+            if (label := fields.get(name)) and without_secrets(label) != label:
+                raise InvalidArgument(f"{name} must not contain an API key or a password, because others can read it")
+    # An empty value selects the default, if the field has one.
+    given = {field.name for field in msgspec.structs.fields(request) if field.required or fields[field.name]}
+    try:
+        normal = {name: read(fields[name]) for name, read in _READERS.items() if name in given}
+        if isinstance(request, RevokeJoinToken):
+            normal["id"] = typed_join_token_id(request.id)
+    except InvalidArgument as error:
+        if isinstance(request, ListAudit):
+            raise
+        raise NotFound(str(error)) from None
+    if isinstance(request, BreakLock | EndSession | UnmarkLock):
+        normal["reason"] = without_secrets(request.reason)
+    return msgspec.structs.replace(request, **normal)
+
+
+def check_action(action: str) -> None:
+    """Raise :class:`InvalidArgument` unless the filter is empty, an audited action or a family of actions."""
+    if action and not any(action in (known, known.partition(".")[0]) for known in AUDIT_ACTIONS):
+        raise InvalidArgument(
+            f"action must be one of {', '.join(AUDIT_ACTIONS)}, or the part before the dot, got {quoted(action)}"
+        )
+
+
+def _check_encodable(name: str, value: Any) -> None:
+    if isinstance(value, dict):
+        for quota, limit in value.items():
+            _check_encodable("the name of a quota", quota)
+            _check_encodable(f"quota {quoted(quota)}", limit)
+    elif isinstance(value, int) and not 0 <= value <= TOKEN_MAX:
+        raise InvalidArgument(f"{name} must be {'at least 0' if value < 0 else 'below 2^53'}, got {quoted(value)}")
+    elif isinstance(value, str):
+        try:
+            value.encode()
+        except UnicodeEncodeError:
+            raise InvalidArgument(
+                f"{name} must be encodable as UTF-8, got {quoted(value)}: check the encoding of its source"
+            ) from None
+
+
+def _tenant_id(text: str) -> str:
+    tenant = cleaned(text)
+    if _TENANT_ID.fullmatch(tenant):
+        return tenant
+    hint = f": did you mean {quoted(tenant.lower())}?" if _TENANT_ID.fullmatch(tenant.lower()) else ""
+    raise InvalidArgument(f"a tenant id must consist of a-z, 0-9 and hyphens, got {quoted(text)}{hint}")
+
+
+def _target(text: str) -> str:
+    """Replace a whole API key with its id. Other text is kept as it is, because it may be a lock name."""
+    is_key = has_key(text) and re.fullmatch(r"hf_[a-z2-7]{12}_[\w-]+", cleaned(text))
+    return typed_key_id(text) if is_key else without_secrets(text)
+
+
+def _word(text: str) -> str:
+    """Return a case-insensitive word in lower case. An invalid one is kept, so that its handler rejects it."""
+    return text if has_key(text) else cleaned(text).lower() or text
+
+
+_READERS: Final[dict[str, Callable[[str], str]]] = {
+    "id": cleaned,
+    "tenant": _tenant_id,
+    "key": typed_key_id,
+    "target": _target,
+    "session": _word,
+    "action": _word,
+    "plan": _word,
+}
+"""The function that normalizes each field, in every request that has it."""

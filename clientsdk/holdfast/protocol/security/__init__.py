@@ -1,0 +1,1 @@
+"""TLS, credentials, signatures and permissions."""

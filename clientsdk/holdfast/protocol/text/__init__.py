@@ -1,0 +1,1 @@
+"""Parsing and validation of the strings that users supply."""

@@ -1,0 +1,1 @@
+"""The operations of the lock machine, which read and change its table."""

@@ -1,0 +1,517 @@
+"""ACQUIRE: grant or steal a lock, or queue or reject the request (``docs/internals/locks.md``, Queues)."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Final
+
+from msgspec.structs import replace
+
+from holdfast.protocol.errors import InvalidName
+from holdfast.protocol.frames import (
+    SDK_HELD,
+    Mode,
+    Options,
+    Reason,
+    Status,
+)
+from holdfast.protocol.levels import COORDINATING, HARDENED, REVOKING
+from holdfast.protocol.limits import (
+    CACHE_TTL_MS_MAX,
+    DELEGATED_HOLDS_MAX,
+    DELEGATED_TOKENS_MAX,
+    DELEGATED_TTL_MS_MAX,
+    HOLDERS_PER_LOCK_MAX,
+    KEY_TTL_MS_MAX,
+    LEASES_PER_CLIENT_MAX,
+    LOCK_DELAY_MS_MAX,
+    LOCKS_PER_SESSION_MAX,
+    PERMITS_MAX,
+    REENTRANCY_MAX,
+    REQUEST_ID_BYTES,
+    WAIT_MS_MAX,
+)
+from holdfast.protocol.names import check_tree_name
+from holdfast_shard.machine.table.account import FOUND_BUSY, TRIED
+from holdfast_shard.machine.table.lock_table import LockTable
+from holdfast_shard.machine.table.rows import (
+    CACHE,
+    EXCLUSIVE,
+    FREE,
+    OF_HELD,
+    OF_WAITERS,
+    PERMITS,
+    SHARED,
+    STOLEN,
+    TOLD,
+    Answer,
+    Client,
+    Hold,
+    Lease,
+    Lock,
+    Session,
+    Tenant,
+    Waiter,
+    token_of,
+)
+
+from .responses import (
+    ASK_AGAIN,
+    BUSY,
+    NEVER_ENDS,
+    NOT_HELD,
+    OK,
+    PLAIN_OPTIONS,
+    QUEUED,
+    invalid,
+    lease_ended,
+    refused,
+    wrong_name,
+    wrong_texts,
+    wrong_ttl,
+)
+
+TREE: Final = int(Mode.TREE)
+TREE_SHARED: Final = int(Mode.TREE_SHARED)
+TRY_WAIT_MS = 2 * CACHE_TTL_MS_MAX
+"""How long a non-blocking acquire waits for clients' negative cache entries (cached "not held" results) to end. The
+entries always expire sooner than this."""
+READ_PER_STEP: Final = 32
+"""The number of holders or waiters that an operation can read for one step of the work budget."""
+LOOKED_AT_MAX = 16
+"""The maximum number of holders that are read to estimate when a busy lock becomes free."""
+
+
+class Acquire:
+    """The handler for ACQUIRE."""
+
+    __slots__ = ("_lock_table",)
+
+    def __init__(self, lock_table: LockTable) -> None:
+        self._lock_table = lock_table
+
+    def acquire(
+        self, client: Client, seq: int, slot: int, name: str, lease_number: int, ttl: int, wait: int, options: Options,
+        sdk_held: bool, delegated_tokens: int,
+    ) -> Answer:  # fmt: skip
+        """Acquire ``name``, with a new plain lease or, if ``lease_number`` is not 0, under that session.
+
+        ``sdk_held`` means that a lock object in an SDK will rely on the hold. If ``delegated_tokens`` is positive, the
+        client accepts a delegated hold with up to that many tokens.
+        """
+        lock_table = self._lock_table
+        session: Session | None = None
+        if lease_number:
+            lease = client.leases.get(lease_number)
+            if not isinstance(lease, Session) or lease.dead or lease.revoked:
+                return lease_ended(client, lease_number, lease)
+            session = lease
+        if delegated_tokens > DELEGATED_TOKENS_MAX:
+            return invalid(f"a delegated hold has 1 to {DELEGATED_TOKENS_MAX} tokens")
+        wrong = self.check(client, session, seq, ttl, wait, options)
+        if wrong is not None:
+            return wrong
+        if options is not PLAIN_OPTIONS and options.session and session is None:
+            # The request acts for a session that another client may have opened. The hold is handed over to that
+            # session later.
+            part = lock_table.session(client.tenant, options.session)
+            if part is None or part.revoked:
+                return lease_ended(client, 0, part)
+        lock = lock_table.find(client.tenant, slot, name)
+        if lock is None:
+            wrong = wrong_name(name)
+            if wrong is not None:
+                return wrong
+        else:
+            lock_table.free_dead(lock)
+            again = self._handle_repeated_request(lock, options.request) if lock.requests else None
+            if again is not None:
+                return again
+        if options is not PLAIN_OPTIONS and options.request and lock_table.level >= HARDENED:
+            past = client.tenant.request_ids.find(options.request, name, lock_table.clock)
+            if past is not None and past.token:
+                return NOT_HELD
+            if past is not None and past.has_robbed:
+                lock_table.work.charge_crowd(client.tenant, 0 if lock is None else len(lock.holders), READ_PER_STEP)
+                # A repeated steal may keep its place behind holders that are already revoked, but it must not revoke a
+                # new holder.
+                steals = options.steal and (lock is None or not _has_unrevoked_holder(lock))
+                options = replace(options, steal=steals, now=False)
+        # Fetch the row again, because freeing expired holds may have removed it. A rejected request must not leave an
+        # empty row behind.
+        lock = lock_table.row(client.tenant, slot, name)
+        if options is not PLAIN_OPTIONS and options.mode >= TREE:
+            answer = self._in_tree(lock, client, session, seq, ttl, wait, options, sdk_held)
+            lock_table.drop_if_free(lock)
+            return answer
+        if (lock.marks is not None or client.tenant.wanted) and lock_table.is_claimable(lock):
+            # Do not delegate or cache a claimable name: claims would skip it even though it is unused.
+            delegated_tokens = 0
+            if options.mode == CACHE:
+                lock_table.drop_if_free(lock)
+                return (BUSY, 0, 0, self._obstacle(lock))
+        if lock.held is not None or lock.queue is not None or lock.closed_until > lock_table.clock:
+            return self._contend(lock, client, session, seq, ttl, wait, options, sdk_held)
+        if delegated_tokens > 0 and session is None and _may_be_delegated(client.tenant, ttl, options):
+            answer = self._delegate(lock, client, seq, ttl, delegated_tokens)
+        else:
+            answer = self._grant_free(lock, client, session, seq, ttl, options, FREE, sdk_held)
+        if answer[0] != OK:
+            lock_table.drop_if_free(lock)
+        return answer
+
+    def check(
+        self, client: Client, session: Session | None, seq: int, ttl: int, wait: int, options: Options
+    ) -> Answer | None:
+        """Return an error response if the arguments of an acquire are invalid, otherwise None."""
+        if session is None:
+            wrong = wrong_ttl(ttl, client.tenant)
+            if wrong is not None:
+                return wrong
+            if seq in client.leases:
+                return invalid("this seq names a lease already")
+            if len(client.leases) >= LEASES_PER_CLIENT_MAX:
+                return refused(Status.TOO_MANY_LEASES, LEASES_PER_CLIENT_MAX)
+        if wait < 0 or wait > WAIT_MS_MAX:
+            return invalid(f"wait is 0 to {WAIT_MS_MAX} ms")
+        if options is PLAIN_OPTIONS:
+            return None
+        return _check_options(options, session, ttl, client.tenant, self._lock_table.level)
+
+    def _in_tree(
+        self,
+        lock: Lock,
+        client: Client,
+        session: Session | None,
+        seq: int,
+        ttl: int,
+        wait: int,
+        options: Options,
+        sdk_held: bool,
+    ) -> Answer:
+        """Acquire a tree lock. Such a request also waits for earlier tree locks on the ancestors and descendants of its
+        name."""
+        try:
+            check_tree_name(lock.name)
+        except InvalidName as error:
+            return invalid(str(error))
+        tenant, exclusive = client.tenant, options.mode == TREE
+        options = replace(options, mode=EXCLUSIVE if exclusive else SHARED)
+        if tenant.tree.blocks(lock.name, tenant.last_order + 1, exclusive):
+            mine = self._check_session_holds(lock, session, options)
+            if mine is not None:
+                return mine
+            if not wait:
+                return self._busy(lock)
+            answer = self.queue(lock, client, session, seq, ttl, wait, options, sdk_held)
+        elif self._lock_table.is_free(lock):
+            answer = self._grant_free(lock, client, session, seq, ttl, options, FREE, sdk_held)
+        else:
+            answer = self._contend(lock, client, session, seq, ttl, wait, options, sdk_held)
+        if answer[0] == OK:
+            lock.holders[-1].order = tenant.next_order()
+        elif answer[0] == QUEUED:
+            assert lock.queue is not None
+            lock.queue[client.number, seq].order = tenant.next_order()
+        else:
+            return answer
+        tenant.tree.add(lock.name, tenant.last_order, exclusive, answer[0] == QUEUED)
+        return answer
+
+    def _busy(self, lock: Lock) -> Answer:
+        lock.tenant.account.note_contention(self._lock_table.clock, lock.slot, lock.name, TRIED)
+        lock.tenant.account.note_failure(FOUND_BUSY)
+        holder = self._lock_table.holder_of(lock)
+        return (BUSY, 0, 0, [*self._obstacle(lock), holder] if holder else self._obstacle(lock))
+
+    def _contend(
+        self,
+        lock: Lock,
+        client: Client,
+        session: Session | None,
+        seq: int,
+        ttl: int,
+        wait: int,
+        options: Options,
+        sdk_held: bool,
+    ) -> Answer:
+        """Acquire a lock that has holders or waiters, or is in a lock delay."""
+        lock_table = self._lock_table
+        mode = options.mode
+        if mode == PERMITS and lock.capacity != options.capacity:
+            lock_table.work.charge_crowd(lock.tenant, len(lock.queue or ()), READ_PER_STEP)
+            if lock.is_semaphore:
+                return refused(Status.CAPACITY_MISMATCH, [lock.capacity, options.capacity])
+        mine = self._check_session_holds(lock, session, options)
+        if mine is not None:
+            return mine
+        delegated = lock_table.unsettled(lock)
+        if delegated is not None:
+            # The group does not know whether the delegated lock is in use, so even a non-blocking acquire queues.
+            # Rejecting it could reject a free lock.
+            if mode != CACHE and not options.steal:
+                answer = self.queue(lock, client, session, seq, ttl, wait, options, sdk_held)
+                if answer[0] == QUEUED:
+                    return answer
+            lock_table.recall(delegated)
+            # A steal, a negative cache entry and a request that could not queue all depend on whether the lock is in
+            # use, which is known only after the hold is settled.
+            return ASK_AGAIN if mode != CACHE else (BUSY, 0, 0, self._obstacle(lock))
+        holders = lock.holders
+        # A steal that is compatible with the current holders revokes none of them. It only skips the queue.
+        if lock.closed_until <= lock_table.clock and (lock.queue is None or options.steal):
+            if lock_table.fits(lock, mode, options.permits):
+                return self._grant_free(lock, client, session, seq, ttl, options, FREE, sdk_held)
+            if mode != EXCLUSIVE and len(holders) >= HOLDERS_PER_LOCK_MAX and holders[0].mode == mode:
+                return refused(Status.TOO_MANY_HOLDERS, HOLDERS_PER_LOCK_MAX)
+            if mode != CACHE and holders[0].mode == CACHE:
+                return self.queue(lock, client, session, seq, ttl, wait, options, sdk_held)
+        if options.steal and not (holders and holders[0].mode == CACHE):
+            return self._steal(lock, client, session, seq, ttl, wait, options, sdk_held)
+        if mode == CACHE:
+            return (BUSY, 0, 0, self._obstacle(lock))
+        if wait == 0:
+            return self._busy(lock)
+        return self.queue(lock, client, session, seq, ttl, wait, options, sdk_held)
+
+    def _handle_repeated_request(self, lock: Lock, request: bytes) -> Answer | None:
+        """Return the existing grant if an earlier attempt of this request holds the lock, otherwise None.
+
+        If an earlier attempt is still waiting, remove it from the queue, because the caller now waits for the new
+        attempt.
+        """
+        lock_table = self._lock_table
+        item = lock.requests.get(request) if lock.requests else None
+        if isinstance(item, Hold):
+            if item.revocation is not None:
+                return None
+            if lock_table.is_over(item):
+                lock_table.release_dead(item)
+                return None
+            if lock_table.level >= REVOKING:
+                lock_table.touch(lock)
+                item.flags |= TOLD
+            if lock_table.level >= HARDENED:
+                item.kept = None  # the caller of this copy relies on the current deadline
+            return (OK, item.token, item.lease.deadline - lock_table.clock, None)
+        if item is not None and not lock_table.is_void(item):
+            lock_table.end_ticket(item, Reason.CANCELLED)
+            lock_table.pass_on(lock)
+        return None
+
+    def _check_session_holds(self, lock: Lock, session: Session | None, options: Options) -> Answer | None:
+        """Return a response if the request's session already holds or waits for the lock, otherwise None.
+
+        A reentrant acquire succeeds. Any other acquire is rejected with ``ALREADY_HELD``.
+        """
+        if session is None:
+            part = self._lock_table.session(lock.tenant, options.session) if options.session else None
+            theirs = [] if part is None else self._holds_of(part, lock)
+            return refused(Status.ALREADY_HELD, min(theirs, key=token_of).token) if theirs else None
+        mine = self._holds_of(session, lock)
+        if mine:
+            # A session can have several holds after a handover. Choose by token, because their order does not survive a
+            # snapshot.
+            hold = min(mine, key=token_of)
+            if not options.reentrant or hold.mode != options.mode or hold.count >= REENTRANCY_MAX:
+                return refused(Status.ALREADY_HELD, hold.token)
+            hold.count += 1
+            self._lock_table.show(lock)
+            return (OK, hold.token, session.deadline - self._lock_table.clock, None)
+        if lock.queue is None or not session.waiting:
+            return None
+        waiters: Iterable[Waiter] = session.waiting.values()
+        if len(lock.queue) < len(session.waiting):
+            waiters = lock.queue.values()
+        self._lock_table.work.charge_crowd(lock.tenant, min(len(lock.queue), len(session.waiting)), READ_PER_STEP)
+        if any(waiter.lease is session and waiter.lock is lock for waiter in waiters):
+            return refused(Status.ALREADY_HELD, 0)
+        return None
+
+    def _holds_of(self, session: Session, lock: Lock) -> list[Hold]:
+        """Return the session's holds on this lock, except those that are being revoked."""
+        holds: Iterable[Hold] = lock.holders
+        if len(session.held) < len(lock.holders):
+            holds = session.held.values()
+        self._lock_table.work.charge_crowd(lock.tenant, min(len(session.held), len(lock.holders)), READ_PER_STEP)
+        return [hold for hold in holds if hold.lease is session and hold.lock is lock and hold.revocation is None]
+
+    def _grant_free(
+        self,
+        lock: Lock,
+        client: Client,
+        session: Session | None,
+        seq: int,
+        ttl: int,
+        options: Options,
+        why: int,
+        sdk_held: bool,
+    ) -> Answer:
+        lock_table = self._lock_table
+        tenant = client.tenant
+        mode = EXCLUSIVE if options is PLAIN_OPTIONS else options.mode
+        if tenant.held >= tenant.held_max and mode != CACHE:
+            return self._reject_over_quota(tenant)
+        lease: Lease
+        if session is None:
+            lease = lock_table.open_lease(client, seq, ttl)
+        elif session.size() >= LOCKS_PER_SESSION_MAX:
+            return refused(Status.TOO_MANY_LOCKS, LOCKS_PER_SESSION_MAX)
+        else:
+            lease = session
+        if options is PLAIN_OPTIONS:
+            hold = lock_table.grant(lock, lease, seq, EXCLUSIVE, 1)
+        else:
+            hold = lock_table.grant(lock, lease, seq, mode, options.permits if mode == PERMITS else 1)
+            hold.metadata, hold.lock_delay, hold.why = options.metadata, options.lock_delay_ms, why
+            hold.request = options.request
+            lock.note_request(hold)
+            self._note_steal(lock, options, has_robbed=False)
+            if mode == PERMITS:
+                lock.as_semaphore().capacity = options.capacity
+        if sdk_held:
+            hold.flags = SDK_HELD
+        return (OK, hold.token, lease.deadline - lock_table.clock, None)
+
+    def _delegate(self, lock: Lock, client: Client, seq: int, ttl: int, tokens: int) -> Answer:
+        """Grant a delegated hold, which lets the client grant the lock to its own users. No metadata is stored yet: the
+        client sends it when it converts the hold to an ordinary one (SETTLE)."""
+        lock_table = self._lock_table
+        tenant = client.tenant
+        if tenant.held >= tenant.held_max:
+            return self._reject_over_quota(tenant)
+        lease = lock_table.open_lease(client, seq, ttl)
+        hold = lock_table.delegate(lock, lease, seq, tokens)
+        hold.flags = SDK_HELD
+        if tokens > 1:  # Other processes than the one that asked may use the later tokens.
+            hold.caller = client.caller
+        return (OK, hold.token, ttl, hold.last_token)
+
+    def _reject_over_quota(self, tenant: Tenant) -> Answer:
+        self._lock_table.note_refusal(tenant, OF_HELD)
+        return refused(Status.QUOTA_HELD, tenant.held_max)
+
+    def queue(
+        self,
+        lock: Lock,
+        client: Client,
+        session: Session | None,
+        seq: int,
+        ttl: int,
+        wait: int,
+        options: Options,
+        sdk_held: bool,
+    ) -> Answer:
+        lock_table = self._lock_table
+        tenant = client.tenant
+        if session is not None and session.size() >= LOCKS_PER_SESSION_MAX:
+            return refused(Status.TOO_MANY_LOCKS, LOCKS_PER_SESSION_MAX)
+        if len(lock.queue or ()) >= tenant.waiters_per_lock:
+            return refused(Status.TOO_MANY_WAITERS, tenant.waiters_per_lock)
+        if tenant.waiters >= tenant.waiters_max:
+            lock_table.note_refusal(tenant, OF_WAITERS)
+            return refused(Status.QUOTA_WAITERS, tenant.waiters_max)
+        obstacle = self._obstacle(lock)
+        if options.steal:
+            # A steal goes to the front of the queue, so no waiters are ahead of it.
+            obstacle[0] = 0
+        lease = session if session is not None else lock_table.open_lease(client, seq, ttl)
+        waiter = Waiter(lock, lease, seq, lock_table.clock, lock_table.clock + (wait or TRY_WAIT_MS))
+        waiter.mode = options.mode
+        if options.mode == PERMITS:
+            waiter.permits, waiter.capacity = options.permits, options.capacity
+            lock.as_semaphore().capacity = options.capacity
+        waiter.metadata, waiter.lock_delay = options.metadata, options.lock_delay_ms
+        waiter.steals, waiter.patient, waiter.request = options.steal, wait > 0, options.request
+        waiter.sdk_held = sdk_held
+        lock_table.enqueue(lock, waiter)
+        self._note_steal(lock, options, has_robbed=False)
+        return (QUEUED, 0, lease.deadline - lock_table.clock, obstacle)
+
+    def _obstacle(self, lock: Lock) -> list[int]:
+        """Return [number of waiters, ms until the first holder's lease expires, ms of lock delay left]."""
+        clock = self._lock_table.clock
+        first = min(
+            (
+                hold.revocation.until if hold.revocation else hold.lease.deadline
+                for hold in lock.holders[:LOOKED_AT_MAX]
+            ),
+            default=clock,
+        )
+        return [len(lock.queue or ()), min(max(first - clock, 0), KEY_TTL_MS_MAX), max(lock.closed_until - clock, 0)]
+
+    def _steal(
+        self,
+        lock: Lock,
+        client: Client,
+        session: Session | None,
+        seq: int,
+        ttl: int,
+        wait: int,
+        options: Options,
+        sdk_held: bool,
+    ) -> Answer:
+        lock_table = self._lock_table
+        lock_table.work.charge_crowd(client.tenant, len(lock.holders), 1)
+        if not options.now:
+            if lock.is_held_forever:
+                return NEVER_ENDS
+            answer = self.queue(lock, client, session, seq, ttl, wait or WAIT_MS_MAX, options, sdk_held)
+            if answer[0] == QUEUED:
+                self._note_steal(lock, options, has_robbed=_has_unrevoked_holder(lock))
+                for hold in lock.holders:
+                    lock_table.revoke(hold, Reason.STOLEN, options.reason)
+            return answer
+        if client.tenant.held - sum(hold.uses_quota for hold in lock.holders) >= client.tenant.held_max:
+            return self._reject_over_quota(client.tenant)
+        if session is not None and session.size() >= LOCKS_PER_SESSION_MAX:
+            return refused(Status.TOO_MANY_LOCKS, LOCKS_PER_SESSION_MAX)
+        self._note_steal(lock, options, has_robbed=lock.held is not None)
+        for hold in list(lock.holders):
+            lock_table.break_now(hold, Reason.STOLEN, options.reason)
+        lock_table.reopen(lock)
+        answer = self._grant_free(lock, client, session, seq, ttl, options, STOLEN, sdk_held)
+        lock_table.pass_on(lock)
+        return answer
+
+    def _note_steal(self, lock: Lock, options: Options, *, has_robbed: bool) -> None:
+        """Record that a request with a request id has stolen the lock, so that a retry does not take the lock from
+        another holder."""
+        if options.steal and options.request and self._lock_table.level >= HARDENED:
+            lock.tenant.request_ids.note_steal(
+                options.request, lock.slot, lock.name, self._lock_table.clock, has_robbed
+            )
+
+
+def _has_unrevoked_holder(lock: Lock) -> bool:
+    return any(hold.revocation is None for hold in lock.holders)
+
+
+def _may_be_delegated(tenant: Tenant, ttl: int, options: Options) -> bool:
+    """Return whether the hold can be delegated. Only exclusive holds with their own lease can be, because one such hold
+    is interchangeable with another."""
+    if ttl > DELEGATED_TTL_MS_MAX or len(tenant.delegated) >= DELEGATED_HOLDS_MAX:
+        return False
+    return options is PLAIN_OPTIONS or (
+        options.mode == EXCLUSIVE
+        and not (options.lock_delay_ms or options.session or options.request or options.steal or options.reentrant)
+    )
+
+
+def _check_options(options: Options, session: Session | None, ttl: int, tenant: Tenant, level: int) -> Answer | None:
+    mode, last_mode = options.mode, TREE_SHARED if level >= COORDINATING else CACHE
+    if not 0 <= mode <= last_mode:
+        return invalid(f"mode is 0 to {last_mode}")
+    if mode >= TREE and (options.steal or options.reentrant or options.lock_delay_ms):
+        return invalid("a tree lock does not steal, is not reentrant and has no lock delay")
+    if mode == PERMITS and not 1 <= options.permits <= options.capacity <= PERMITS_MAX:
+        return invalid(f"permits is 1 to capacity, capacity at most {PERMITS_MAX}")
+    if len(options.request) not in (0, REQUEST_ID_BYTES):
+        return invalid(f"a request id has {REQUEST_ID_BYTES} bytes")
+    if mode == CACHE:
+        takes = options.steal or options.reentrant or options.lock_delay_ms or options.request
+        if session is not None or ttl > CACHE_TTL_MS_MAX or takes:
+            return invalid(f"a cached 'not held' has its own lease of at most {CACHE_TTL_MS_MAX} ms, and takes nothing")
+    if not 0 <= options.lock_delay_ms <= LOCK_DELAY_MS_MAX:
+        return invalid(f"lock delay is 0 to {LOCK_DELAY_MS_MAX} ms")
+    return wrong_texts(options, tenant)

@@ -1,0 +1,226 @@
+"""CLAIM: acquire any one of several names, or any name offered under a prefix (``docs/internals/locks.md``, Claims).
+
+Claims that wait for the same names queue at a shared row, called a pool, which is never held. Timeouts, cancellation,
+quotas and snapshots therefore treat them like any other waiter.
+"""
+
+from __future__ import annotations
+
+from heapq import heapify, heappop, heappush
+
+from holdfast.protocol.frames import FOLLOWS_TABLE, FOLLOWS_TABLE_UNHELD, SDK_HELD, Options, Status
+from holdfast.protocol.levels import HARDENED
+from holdfast.protocol.limits import CLAIM_BYTES_MAX, CLAIM_NAMES_MAX, POOLS_MAX
+from holdfast.protocol.names import SEPARATORS, prefixes_of, slot_of, tag_of
+from holdfast_shard.machine.table import work
+from holdfast_shard.machine.table.lease_table import REFUSED, TIMED_OUT
+from holdfast_shard.machine.table.lock_table import LockTable
+from holdfast_shard.machine.table.name_index import NONE
+from holdfast_shard.machine.table.row_table import NAMES_PER_STEP
+from holdfast_shard.machine.table.rows import (
+    CACHE,
+    EXCLUSIVE,
+    OF_HELD,
+    OFFER,
+    Answer,
+    Client,
+    Hold,
+    Lock,
+    Tenant,
+    Waiter,
+)
+from holdfast_shard.machine.table.work import SERVE
+
+from .acquire import Acquire
+from .backlog import Backlog
+from .expiry import Expiry
+from .responses import ASK_AGAIN, BUSY, OK, QUEUED, invalid, refused, wrong_name
+
+
+class Claims:
+    def __init__(self, lock_table: LockTable) -> None:
+        self._lock_table = lock_table
+        self._acquire = Acquire(lock_table)
+        self._expiry = Expiry(lock_table)
+        self.backlog = Backlog(lock_table, self._serve_name)
+        self.names_left = 0
+        """The number of names that the claims of the current batch may still examine."""
+
+    def claim(
+        self, client: Client, seq: int, prefix: str, lease_number: int, ttl: int, wait: int, options: Options,
+        flags: int,
+    ) -> Answer:  # fmt: skip
+        """Acquire one of the names in ``options.cursor`` (one per line) or, if it is empty, a name offered under
+        ``prefix``. ``flags`` is 0, ``SDK_HELD``, ``FOLLOWS_TABLE`` or ``FOLLOWS_TABLE_UNHELD``."""
+        lock_table, tenant = self._lock_table, client.tenant
+        follows_table = flags >= FOLLOWS_TABLE and lock_table.level >= HARDENED
+        sdk_held = flags > 0 and not (follows_table and flags == FOLLOWS_TABLE_UNHELD)
+        if follows_table:
+            lock_table.moves.old_claimers.pop((tenant.number, client.number), None)
+        elif lock_table.level >= HARDENED:
+            lock_table.note_old_claimer(client, lock_table.caller)
+        if lease_number or options.mode or options.session or options.request or options.steal or options.reentrant:
+            return invalid("a claim is exclusive, has a lease of its own and no request id, and does not steal")
+        if options.cursor and self.names_left <= 0:
+            return ASK_AGAIN
+        names = options.cursor.split("\n", CLAIM_NAMES_MAX) if options.cursor else []
+        self.names_left -= len(names)
+        wrong = self._acquire.check(client, None, seq, ttl, wait, options) or _wrong_choice(prefix, names, options)
+        if wrong is not None:
+            return wrong
+        slots = [slot_of(tenant.number, name) for name in names]
+        if not self._owns(tenant, slots, prefix):
+            # An old client would repeat the claim in this group for ever.
+            return (
+                ASK_AGAIN if follows_table else invalid("the names of a claim belong to the group that it is sent to")
+            )
+        for slot, name in zip(slots, names, strict=True):
+            self._expiry.expire_name(tenant, slot, name)
+        # Serve the waiting claims first, so that this one cannot overtake them.
+        self.backlog.serve()
+        taken: dict[int, Lock] = {}
+        for at, (slot, name) in enumerate(zip(slots, names, strict=True)):
+            lock = lock_table.find(tenant, slot, name)
+            if lock is not None and not lock_table.is_free(lock):
+                taken[at] = lock
+            elif not lock_table.work.is_deferred(tenant.number, (SERVE, slot, name)):
+                return self._grant(client, seq, slot, name, ttl, options, sdk_held)
+        while not names and (order := tenant.offered.earliest_under(prefix)) != NONE:
+            offer = tenant.offers[order]
+            if not 0 < offer.until <= lock_table.clock:
+                return self._grant(client, seq, offer.lock.slot, offer.lock.name, ttl, options, sdk_held)
+            lock_table.remove_mark(offer)
+            lock_table.work.steps_left -= 1
+            if lock_table.work.steps_left < 0:
+                return ASK_AGAIN
+        if not wait:
+            return (BUSY, 0, 0, [0, 0, 0, [at for at, lock in taken.items() if self._may_be_unused(lock)]])
+        key = "\n".join(["", *sorted(set(names))]) if names else prefix
+        unasked = {lock: None for lock in taken.values() if lock.queue is None and not lock_table.is_claimable(lock)}
+        answer = self._queue(client, seq, key, ttl, wait, options, sdk_held)
+        for lock in unasked if answer[0] == QUEUED else {}:
+            lock_table.recall_unused(lock)
+        return answer
+
+    def _owns(self, tenant: Tenant, slots: list[int], prefix: str) -> bool:
+        """Return whether this group owns the slots of a claim's names or, without names, that of the prefix's tag."""
+        owned = self._lock_table.owned
+        if not slots and self._lock_table.level >= HARDENED and tag_of(prefix) != prefix:
+            return owned[slot_of(tenant.number, prefix)] != 0
+        return all(owned[slot] for slot in slots)
+
+    def _may_be_unused(self, lock: Lock) -> bool:
+        """Return whether a non-blocking acquire might still succeed, because the lock's only holders are an agent or
+        clients' negative cache entries."""
+        if lock.queue is not None or lock.held is None:
+            return False
+        return lock.holders[0].mode == CACHE or self._lock_table.unsettled(lock) is not None
+
+    def _grant(
+        self, client: Client, seq: int, slot: int, name: str, ttl: int, options: Options, sdk_held: bool
+    ) -> Answer:
+        lock_table, tenant = self._lock_table, client.tenant
+        if not _has_room(tenant, lock_table.find(tenant, slot, name)):
+            lock_table.note_refusal(tenant, OF_HELD)
+            return refused(Status.QUOTA_HELD, tenant.held_max)
+        lease = lock_table.open_lease(client, seq, ttl)
+        hold = lock_table.grant(lock_table.row(tenant, slot, name), lease, seq, EXCLUSIVE, 1)
+        hold.metadata, hold.lock_delay = options.metadata, options.lock_delay_ms
+        hold.flags = SDK_HELD if sdk_held else 0
+        self._take_offer(hold)
+        return (OK, hold.token, ttl, name)
+
+    def _take_offer(self, hold: Hold) -> None:
+        """Make the new hold use the same unit of quota as the offer that it claimed. Offers can then be claimed even
+        when they use up the whole quota."""
+        if hold.lock.mark(OFFER) is not None:
+            hold.counted = False
+            hold.lock.tenant.held -= 1
+
+    def _queue(
+        self, client: Client, seq: int, key: str, ttl: int, wait: int, options: Options, sdk_held: bool
+    ) -> Answer:
+        lock_table, tenant = self._lock_table, client.tenant
+        if key not in tenant.pools and len(tenant.pools) >= POOLS_MAX:
+            return refused(Status.TOO_MANY_WAITERS, POOLS_MAX)
+        pool = lock_table.pool(tenant, key)
+        answer = self._acquire.queue(pool, client, None, seq, ttl, wait, options, sdk_held)
+        if answer[0] == QUEUED:
+            assert pool.queue is not None
+            pool.queue[client.number, seq].order = tenant.next_order()
+        lock_table.drop_if_free(pool)
+        return answer
+
+    def _serve_name(self, tenant: Tenant, slot: int, name: str) -> None:
+        """Grant a free lock to the oldest waiting claim that can take it. Older claims that cannot take it are
+        ended."""
+        lock_table, budget = self._lock_table, self._lock_table.work
+        self._expiry.expire_name(tenant, slot, name)
+        lock = lock_table.find(tenant, slot, name)
+        if lock is not None and not lock_table.is_free(lock):
+            return
+        offer = None if lock is None else lock.mark(OFFER)
+        pools = tenant.pools_wanting(name)
+        if offer is not None and tenant.pools:
+            pools += [tenant.pools[prefix] for prefix in prefixes_of(name) if prefix in tenant.pools]
+        has_room = _has_room(tenant, lock)
+        is_too_costly = len(pools) > work.CROWD_MAX and budget.steps_left <= 0
+        # Deadlines that have passed but are not processed yet may be about to free quota.
+        if is_too_costly or (pools and not has_room and tenant.timers.has_due(lock_table.clock)):
+            budget.defer(tenant.number, (SERVE, slot, name))
+            return
+        waiter = self._oldest(pools, has_room)
+        budget.steps_left -= len(pools) // work.CROWD_MAX
+        if waiter is None:
+            if offer is not None and not offer.order:
+                lock_table.enlist(offer, tenant.next_order())
+        elif has_room and not lock_table.is_void(waiter):
+            self._take_offer(lock_table.grant_ticket(lock_table.row(tenant, slot, name), waiter))
+            lock_table.drop_if_free(waiter.lock)
+        else:
+            budget.defer(tenant.number, (SERVE, slot, name))
+
+    def _oldest(self, pools: list[Lock], has_room: bool) -> Waiter | None:
+        """Return the oldest waiting claim in these pools. Expired and over-quota claims are ended first, as far as the
+        work budget allows."""
+        lock_table = self._lock_table
+        heads = [(_first(pool).order, pool) for pool in pools]
+        heapify(heads)
+        while heads:
+            _, pool = heappop(heads)
+            waiter = _first(pool)
+            is_void = lock_table.is_void(waiter)
+            if (has_room and not is_void) or lock_table.work.steps_left <= 0:
+                return waiter
+            lock_table.work.steps_left -= 1 + pool.name.count("\n") // NAMES_PER_STEP
+            if not is_void:
+                lock_table.note_refusal(pool.tenant, OF_HELD)
+            lock_table.end_ticket(waiter, TIMED_OUT if is_void else REFUSED)
+            if pool.queue is not None:
+                heappush(heads, (_first(pool).order, pool))
+            lock_table.drop_if_free(pool)
+        return None
+
+
+def _first(pool: Lock) -> Waiter:
+    assert pool.queue is not None, "an empty pool must have been removed"
+    return next(iter(pool.queue.values()))
+
+
+def _has_room(tenant: Tenant, lock: Lock | None) -> bool:
+    if lock is not None and lock.mark(OFFER) is not None:
+        return not tenant.is_gone
+    return tenant.held < tenant.held_max
+
+
+def _wrong_choice(prefix: str, names: list[str], options: Options) -> Answer | None:
+    if not names:
+        return wrong_name(prefix) if prefix.endswith(SEPARATORS) else invalid("a prefix of offers ends with '/' or ':'")
+    if len(names) > CLAIM_NAMES_MAX or len(options.cursor.encode()) > CLAIM_BYTES_MAX:
+        return invalid(f"a claim has at most {CLAIM_NAMES_MAX} names, of {CLAIM_BYTES_MAX} bytes together")
+    for name in names:
+        # Routers check only the prefix against the API key.
+        wrong = wrong_name(name) if name.startswith(prefix) else invalid("the names of a claim begin with its prefix")
+        if wrong is not None:
+            return wrong
+    return None

@@ -1,0 +1,320 @@
+"""Apply a client's batch: decode the columns of each operation and call its handler exactly once.
+
+``docs/internals/protocol.md`` describes the columns. Each handler returns an ``Answer``, whose deadline is relative to
+the group clock at the current log entry. A rejected operation changes nothing.
+"""
+
+from __future__ import annotations
+
+from typing import Any, Final
+
+from msgspec.structs import replace
+
+from holdfast.protocol.frames import (
+    EACH_CALLER,
+    PROCESS_SHIFT,
+    SDK_HELD,
+    Answers,
+    Attributed,
+    Kind,
+    Options,
+    Stamped,
+    Status,
+)
+from holdfast.protocol.levels import COORDINATING, DELEGATING, HARDENED, OLDEST, REVOKING
+from holdfast.protocol.limits import (
+    ANSWERS_PER_CLIENT_MAX,
+    SLOTS,
+)
+from holdfast_shard.machine.table import work
+from holdfast_shard.machine.table.callers import Callers, describe, note_sender, relayed_caller
+from holdfast_shard.machine.table.lock_table import LockTable
+from holdfast_shard.machine.table.rows import (
+    Answer,
+    Client,
+    Tenant,
+)
+
+from .acquire import Acquire
+from .claims import Claims
+from .expiry import Expiry
+from .leases import Leases
+from .marks import Marks
+from .redis_keys import Keys
+from .release import Release
+from .responses import (
+    ASK_AGAIN,
+    NOT_HELD,
+    OK,
+    PLAIN_OPTIONS,
+    invalid,
+    refused,
+)
+
+_ACQUIRE: Final = int(Kind.ACQUIRE)
+_RELEASE: Final = int(Kind.RELEASE)
+_KEEPALIVE: Final = int(Kind.KEEPALIVE)
+_RENEW: Final = int(Kind.RENEW)
+_CANCEL: Final = int(Kind.CANCEL)
+_OPEN: Final = int(Kind.OPEN)
+_END: Final = int(Kind.END)
+_FORCE: Final = int(Kind.FORCE)
+_SETTLE: Final = int(Kind.SETTLE)
+_PROCLAIM: Final = int(Kind.PROCLAIM)
+_SEAL: Final = int(Kind.SEAL)
+_CLAIM: Final = int(Kind.CLAIM)
+_MARK: Final = int(Kind.MARK)
+_WITHDRAW: Final = int(Kind.WITHDRAW)
+_UNMARK: Final = int(Kind.UNMARK)
+_FINISH: Final = int(Kind.FINISH)
+_CREATE: Final = int(Kind.CREATE)
+_UPDATE: Final = int(Kind.UPDATE)
+
+_FIRST_LEVEL: Final = {
+    **dict.fromkeys((_ACQUIRE, _RELEASE, _KEEPALIVE, _RENEW, _CANCEL, _OPEN, _END, _FORCE), OLDEST),
+    _SETTLE: DELEGATING,
+    **dict.fromkeys((_PROCLAIM, _CLAIM, _MARK, _WITHDRAW, _UNMARK), COORDINATING),
+    **dict.fromkeys((_SEAL, _FINISH, _CREATE, _UPDATE), HARDENED),
+}
+"""The kinds of write that a client may send, each with the level that introduced it."""
+NAMED: Final = frozenset(
+    (_ACQUIRE, _RELEASE, _FORCE, _RENEW, _SETTLE, _MARK, _WITHDRAW, _UNMARK, _PROCLAIM, _FINISH, _CREATE, _UPDATE)
+)
+"""The operation kinds that act on a lock name. This group must own the slot of that name."""
+_READS_CROWDS: Final = frozenset((_ACQUIRE, _FORCE, _SETTLE, _MARK))
+"""The operation kinds that may iterate over all holders or waiters of their lock."""
+_OVERWRITING: Final = frozenset((_MARK, _WITHDRAW, _UNMARK, _FORCE))
+"""The operation kinds whose order matters. If a batch has several of them for one lock name, they must take effect in
+batch order."""
+_CHANGES: Final = frozenset((_MARK, _WITHDRAW, _PROCLAIM, _FINISH))
+"""The operation kinds, other than ACQUIRE, whose request ids the group remembers."""
+_WHEN_OPEN: Final = frozenset((_ACQUIRE, _CLAIM, _MARK, _CREATE))
+"""The operation kinds that a restored group postpones while holders of the old cluster may still be at work."""
+_NUMBERED: Final = 1 << PROCESS_SHIFT
+"""The lowest value in the token column of an ACQUIRE that includes a process number."""
+_QUOTA_FULL: Final = (int(Status.QUOTA_HELD), int(Status.QUOTA_WAITERS))
+
+
+class Dispatcher:
+    """The entry point for client writes. It deduplicates operations and passes each one to its handler."""
+
+    __slots__ = (
+        "_acquire",
+        "_callers",
+        "_expiry",
+        "_keys",
+        "_leases",
+        "_lock_table",
+        "_marks",
+        "_postponed",
+        "_release",
+        "claims",
+    )
+
+    def __init__(self, lock_table: LockTable) -> None:
+        self._lock_table = lock_table
+        self._acquire = Acquire(lock_table)
+        self._callers = Callers()
+        self._release = Release(lock_table)
+        self._leases = Leases(lock_table)
+        self._keys = Keys(lock_table)
+        self._marks = Marks(lock_table, self._release)
+        self.claims = Claims(lock_table)
+        self._expiry = Expiry(lock_table)
+        self._postponed: set[str] = set()
+        """The lock names for which an ``_OVERWRITING`` operation of the current batch was postponed. The client must
+        resend that operation."""
+
+    def apply(self, client: Client, stamped: Stamped) -> Answers:
+        """Apply each operation of a well-formed batch exactly once. This is a node's inner loop."""
+        lock_table, batch, slots = self._lock_table, stamped.batch, stamped.slots
+        if lock_table.snapshot_observer is not None:
+            lock_table.touch_client(client)
+        client.seen = lock_table.clock
+        if batch.watermark > client.watermark:
+            _raise_watermark(client, batch.watermark)
+        caller = stamped.caller if isinstance(stamped, Attributed) else ""
+        if caller != client.sender:
+            note_sender(client, caller)
+        lock_table.caller = client.caller
+        relays, applied = client.sender == EACH_CALLER, 0
+        owned = lock_table.owned
+        is_restricted = lock_table.closed_ms() > 0 or lock_table.moves.pause.until > lock_table.clock
+        answered, watermark = client.answers, client.watermark
+        ceiling = watermark + ANSWERS_PER_CLIENT_MAX
+        kinds, all_options, level = batch.kinds, batch.options, lock_table.level
+        names, leases, token_column, ttls, waits = batch.names, batch.leases, batch.tokens, batch.ttls, batch.waits
+        statuses: list[int] = []
+        tokens: list[int] = []
+        deadlines: list[int] = []
+        details: dict[int, Any] = {}
+        for at, seq in enumerate(batch.seqs):
+            answer: Answer
+            if seq in answered:
+                answer = answered[seq]
+            elif not watermark <= seq < ceiling:
+                answer = refused(Status.STALE if seq < watermark else Status.TOO_FAR)
+            else:
+                kind, slot = kinds[at], slots[2 * at] | slots[2 * at + 1] << 8
+                if kind not in _FIRST_LEVEL or level < _FIRST_LEVEL[kind]:
+                    answer = invalid(f"kind {kind} is no operation of a client")
+                elif (slot >= SLOTS or not owned[slot]) and kind in NAMED:
+                    answer = self._refuse_foreign(client, seq)
+                else:
+                    options = all_options.get(at, PLAIN_OPTIONS) if all_options else PLAIN_OPTIONS
+                    if relays:
+                        lock_table.caller = relayed_caller(lock_table, client, options)
+                    name, lease, token, ttl, wait = names[at], leases[at], token_column[at], ttls[at], waits[at]
+                    if is_restricted and self._must_wait(kind, slot):
+                        answer = refused(Status.MOVED, lock_table.closed_ms() or None)
+                    elif client.tenant.is_strained:
+                        answer = self._apply_strained(kind, client, seq, slot, name, lease, token, ttl, wait, options)
+                    else:
+                        answer = self._dispatch(kind, client, seq, slot, name, lease, token, ttl, wait, options)
+                    answered[seq] = answer
+                    applied += 1
+                    if answer[0] != OK:
+                        client.tenant.account.note_status(answer[0])
+            statuses.append(answer[0])
+            tokens.append(answer[1])
+            deadlines.append(answer[2])
+            if answer[3] is not None:
+                details[at] = answer[3]
+        client.tenant.account.writes += applied
+        if self._postponed:
+            self._postponed.clear()
+        return Answers(bytes(statuses), tokens, deadlines, details)
+
+    def _refuse_foreign(self, client: Client, seq: int) -> Answer:
+        """Reject an operation in a slot of another group. The response is remembered, because the slot may arrive
+        before a late copy of the operation does."""
+        answer = refused(Status.MOVED)
+        if self._lock_table.level >= HARDENED:
+            client.answers[seq] = answer
+        return answer
+
+    def _must_wait(self, kind: int, slot: int) -> bool:
+        """Return whether the operation is postponed, in a group that is either closed or has paused some slots."""
+        if self._lock_table.closed_ms() > 0:
+            return kind in _WHEN_OPEN
+        return kind == _ACQUIRE and slot in self._lock_table.moves.pause.slots
+
+    def _dispatch(
+        self, kind: int, client: Client, seq: int, slot: int, name: str, lease: int, token: int, ttl: int, wait: int,
+        options: Options,
+    ) -> Answer:  # fmt: skip
+        """Call the handler for ``kind``.
+
+        ``lease``, ``token``, ``ttl`` and ``wait`` are the operation's values in the columns of the batch. Their meaning
+        depends on the kind, and only this method knows it. The most frequent kinds come first."""
+        if kind == _ACQUIRE:
+            level = self._lock_table.level
+            if token >= _NUMBERED and level >= HARDENED:
+                self._lock_table.caller = self._callers.numbered(client, token >> PROCESS_SHIFT, options.change)
+                answer = self._dispatch(kind, client, seq, slot, name, lease, token % _NUMBERED, ttl, wait, options)
+                self._lock_table.caller = client.caller
+                return answer
+            delegated_tokens = token - SDK_HELD if token > SDK_HELD and level >= DELEGATING else 0
+            sdk_held = delegated_tokens > 0 or (token == SDK_HELD and level >= REVOKING)
+            return self._acquire.acquire(client, seq, slot, name, lease, ttl, wait, options, sdk_held, delegated_tokens)
+        if kind == _RELEASE:
+            on_behalf = lease if self._lock_table.level >= HARDENED else 0
+            return self._release.release(client, slot, name, token, on_behalf)
+        if kind == _KEEPALIVE:
+            if not lease and not options.session and self._lock_table.level >= HARDENED:
+                if options.change:
+                    describe(client, options.change)
+                    self._lock_table.caller = client.caller
+                return self._leases.confirm(client)
+            answer = self._leases.keepalive(client, lease, options.session, known_change=token, ttl=ttl)
+            return self._leases.with_notes(client, options, answer) if options.session else answer
+        if kind == _RENEW:
+            return self._leases.renew(client, slot, name, token, ttl, options.session)
+        if kind == _CANCEL:
+            return self._release.cancel(client, seq, slot, name, lease, acquire_seq=token)
+        if kind == _OPEN:
+            return self._leases.open(client, lease or seq, ttl, options)
+        if kind == _END:
+            return self._leases.end(client, lease, options)
+        if kind == _FORCE:
+            return self._release.force(client, slot, name, token, options)
+        if kind == _SETTLE:
+            process = options.change if self._lock_table.level >= HARDENED else b""
+            caller = self._callers.given(client, process) if process else ""
+            return self._release.settle(
+                client, slot, name, token, held_ms=ttl, reliance=lease, metadata=options.metadata, caller=caller
+            )
+        if kind == _CREATE:
+            return self._keys.create(client, slot, name, replaced_token=token, ttl=ttl, options=options)
+        if kind == _UPDATE:
+            return self._keys.update(client, slot, name, token=lease, deadline=token, ttl=ttl, options=options)
+        if options.request and kind in _CHANGES and self._lock_table.level >= HARDENED:
+            return self._change_once(kind, client, seq, slot, name, lease, token, ttl, wait, options)
+        if kind == _PROCLAIM:
+            return self._leases.proclaim(client, slot, name, token, options)
+        if kind == _SEAL:
+            return self._leases.seal(client, opener=token, lease_number=lease, ttl=ttl, options=options)
+        if kind == _CLAIM:
+            return self.claims.claim(client, seq, name, lease, ttl, wait, options, flags=token)
+        if kind == _MARK:
+            return self._marks.mark(client, slot, name, mark_kind=lease, value=token, ttl=ttl)
+        if kind == _WITHDRAW:
+            return self._marks.withdraw(client, slot, name, token)
+        if kind == _UNMARK:
+            return self._marks.unmark(client, slot, name)
+        assert kind == _FINISH, "every kind in _FIRST_LEVEL has a handler"
+        return self._marks.finish(client, slot, name, token, mark_kind=lease, window=wait, ttl=ttl)
+
+    def _change_once(
+        self, kind: int, client: Client, seq: int, slot: int, name: str, lease: int, token: int, ttl: int, wait: int,
+        options: Options,
+    ) -> Answer:  # fmt: skip
+        """Apply a change that has a request id, or return the response that an earlier copy of it got."""
+        request_ids, clock = client.tenant.request_ids, self._lock_table.clock
+        subject = f"\n{kind} {token} {name}"
+        past = request_ids.find(options.request, subject, clock)
+        if past is not None and past.status is not None:
+            return (past.status, past.token, 0, None)
+        answer = self._dispatch(kind, client, seq, slot, name, lease, token, ttl, wait, replace(options, request=b""))
+        if answer[0] == OK or answer[0] == NOT_HELD[0]:
+            request_ids.note_change(options.request, slot, subject, clock, answer[0], answer[1])
+        return answer
+
+    def _apply_strained(
+        self, kind: int, client: Client, seq: int, slot: int, name: str, lease: int, token: int, ttl: int, wait: int,
+        options: Options,
+    ) -> Answer:  # fmt: skip
+        """Apply an operation for a tenant that has unprocessed deadlines or has already done expensive work in this log
+        entry."""
+        if kind in _OVERWRITING and name in self._postponed:
+            return ASK_AGAIN
+        lock_table, tenant = self._lock_table, client.tenant
+        self._expiry.expire_operands(client, slot, name, lease, options.session)
+        if self._exceeds_budget(kind, tenant, slot, name, options):
+            answer = ASK_AGAIN
+        else:
+            answer = self._dispatch(kind, client, seq, slot, name, lease, token, ttl, wait, options)
+            # Expired rows count against the quota until their deadlines are processed, so a retry may succeed.
+            if answer[0] in _QUOTA_FULL and tenant.timers.has_due(lock_table.clock):
+                answer = ASK_AGAIN
+        if kind in _OVERWRITING and answer[0] == ASK_AGAIN[0]:
+            self._postponed.add(name)
+        return answer
+
+    def _exceeds_budget(self, kind: int, tenant: Tenant, slot: int, name: str, options: Options) -> bool:
+        """Return whether the operation is expensive and the tenant has used up its work budget for this log entry."""
+        if tenant.crowd_steps < self._lock_table.work.steps_max:
+            return False
+        lock = self._lock_table.find(tenant, slot, name) if kind in _READS_CROWDS else None
+        return (lock is not None and lock.crowd > work.CROWD_MAX) or (kind == _CLAIM and bool(options.cursor))
+
+
+def _raise_watermark(client: Client, watermark: int) -> None:
+    answers = client.answers
+    if watermark - client.watermark <= len(answers):
+        for seq in range(client.watermark, watermark):
+            if seq in answers:  # faster than pop(), which compiled code looks up by name
+                del answers[seq]
+    else:
+        client.answers = {seq: answer for seq, answer in answers.items() if seq >= watermark}
+    client.watermark = watermark

@@ -1,0 +1,276 @@
+"""The operations that open, extend and end leases, and those that update a hold without ending it."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from holdfast.protocol.frames import (
+    PROCESS_MARK,
+    SDK_HELD,
+    Options,
+    Reason,
+    Status,
+)
+from holdfast.protocol.levels import DELEGATING, HARDENED, REVOKING
+from holdfast.protocol.limits import (
+    INCARNATION_BYTES,
+    LEASES_PER_CLIENT_MAX,
+    LOCKS_PER_SESSION_MAX,
+    RECALLS_LISTED_MAX,
+    SESSION_ID_BYTES,
+    SETTLE_MS_MAX,
+)
+from holdfast.protocol.session_notes import OWN, later_note, pack_notes, unpack_notes
+from holdfast_shard.machine.table.lock_table import LockTable
+from holdfast_shard.machine.table.rows import (
+    CACHE,
+    OF_SESSIONS,
+    TOLD,
+    Answer,
+    Client,
+    DelegatedHold,
+    Hold,
+    Session,
+)
+
+from .responses import (
+    ASK_AGAIN,
+    CHANGED,
+    DONE,
+    HELD_BY_KEY,
+    NOT_HELD,
+    OK,
+    being_revoked,
+    invalid,
+    lease_ended,
+    refused,
+    wrong_name,
+    wrong_texts,
+    wrong_ttl,
+)
+
+CHANGES_PER_MS: Final = 1024
+"""The factor between the group clock and the first change number of a part that is opened late. That number is higher
+than the change numbers of all earlier parts of the session in this group."""
+
+
+class Leases:
+    """The handlers for OPEN, SEAL, KEEPALIVE, END, RENEW and PROCLAIM."""
+
+    __slots__ = ("_lock_table",)
+
+    def __init__(self, lock_table: LockTable) -> None:
+        self._lock_table = lock_table
+
+    def open(self, client: Client, lease_number: int, ttl: int, options: Options) -> Answer:
+        """Open the session ``options.session`` in this group, as the client's lease number ``lease_number``."""
+        lock_table = self._lock_table
+        tenant = client.tenant
+        if len(options.session) != SESSION_ID_BYTES:
+            return invalid(f"a session id has {SESSION_ID_BYTES} bytes")
+        wrong = wrong_ttl(ttl, tenant) or wrong_texts(options, tenant)
+        if wrong is not None:
+            return wrong
+        if lease_number in client.leases or options.session in lock_table.sessions.get(tenant.number, ()):
+            return invalid("this session is open already")
+        if len(client.leases) >= LEASES_PER_CLIENT_MAX:
+            return refused(Status.TOO_MANY_LEASES, LEASES_PER_CLIENT_MAX)
+        if tenant.sessions >= tenant.sessions_max:
+            lock_table.note_refusal(tenant, OF_SESSIONS)
+            return refused(Status.QUOTA_SESSIONS, tenant.sessions_max)
+        process = ""
+        if lock_table.level >= HARDENED:
+            process = client.process or lock_table.caller.partition(PROCESS_MARK)[2]
+        lock_table.open_session(client, lease_number, options.session, ttl, options.metadata, process)
+        return (OK, 0, ttl, None)
+
+    def seal(self, client: Client, opener: int, lease_number: int, ttl: int, options: Options) -> Answer:
+        """Set a session's incarnation, which distinguishes it from other sessions with the same id, and extend the
+        session.
+
+        The session is the one that client ``opener`` opened as ``lease_number``. A note about the part itself means
+        that the part is opened late, so it may have had a predecessor.
+        """
+        session_id = options.session
+        if len(session_id) != SESSION_ID_BYTES + INCARNATION_BYTES:
+            return invalid(f"session must have {SESSION_ID_BYTES + INCARNATION_BYTES} bytes, got {len(session_id)}")
+        part = self._lock_table.session(client.tenant, session_id[:SESSION_ID_BYTES])
+        if part is not None and not part.incarnation and part.client.number == opener and part.number == lease_number:
+            self._lock_table.touch_lease(part)
+            part.incarnation = session_id[SESSION_ID_BYTES:]
+            if OWN in unpack_notes(options.metadata):
+                part.change = part.forgotten = max(part.change, self._lock_table.clock * CHANGES_PER_MS)
+        return self.with_notes(client, options, self.keepalive(client, 0, session_id, 0, ttl))
+
+    def with_notes(self, client: Client, options: Options, answer: Answer) -> Answer:
+        """Store the notes of a successful keepalive by session id, and return its response.
+
+        If the part has notes, the detail of the response is [whether any part is excused, the highest noted group].
+        """
+        part = self._lock_table.session(client.tenant, options.session)
+        if part is None or self._lock_table.level < HARDENED or (answer[0] != OK and answer[0] != CHANGED):
+            return answer
+        if not part.notes and not options.metadata:
+            return answer
+        notes, added = unpack_notes(part.notes), unpack_notes(options.metadata)
+        if added:
+            self._lock_table.touch_lease(part)
+            own = added.pop(OWN, None)
+            if own is not None and own.holds and own.change == part.change:
+                part.is_announced = True
+            for group, note in added.items():
+                notes[group] = later_note(note, notes.get(group, note), is_excused=note.is_excused)
+            part.notes = pack_notes(notes) if notes else b""
+        if not notes:
+            return answer
+        return (answer[0], answer[1], answer[2], [any(note.is_excused for note in notes.values()), max(notes)])
+
+    def keepalive(self, client: Client, lease_number: int, session_id: bytes, known_change: int, ttl: int) -> Answer:
+        """Extend a lease, identified by ``session_id`` or, if that is empty, by ``lease_number``.
+
+        The status is ``CHANGED`` if the lease's change number differs from ``known_change``.
+        """
+        lease = self._lock_table.session(client.tenant, session_id) if session_id else client.leases.get(lease_number)
+        if lease is None or lease.dead or lease.revoked:
+            return lease_ended(client, lease_number, lease)
+        wrong = wrong_ttl(ttl, client.tenant)
+        if wrong is not None:
+            if wrong[0] != Status.QUOTA_TTL:
+                return wrong
+            # A lowered TTL quota must not end existing leases, so extend this one by the new maximum.
+            ttl = client.tenant.ttl_max
+        only = lease.only
+        if isinstance(only, Hold):
+            # A revoked hold must end at the deadline that its holder was given, so do not extend its plain lease.
+            if only.revocation is not None:
+                return (CHANGED, 0, lease.deadline - self._lock_table.clock, None)
+            if only.mode == CACHE:
+                return invalid("a cached 'not held' is not extended")
+            if isinstance(only, DelegatedHold) and only.answer_until:
+                # The client may have missed the recall event. CHANGED makes it read the state of its hold.
+                return (CHANGED, 0, lease.deadline - self._lock_table.clock, None)
+            if only.kept is not None:
+                self._lock_table.touch_lease(lease)
+                only.kept = None
+        self._lock_table.extend(lease, ttl)
+        if isinstance(lease, Session) and self._lock_table.level >= REVOKING:
+            self._lock_table.acknowledge(lease, known_change)
+        status = OK if known_change == lease.change else CHANGED
+        return (status, 0, lease.deadline - self._lock_table.clock, None)
+
+    def confirm(self, client: Client) -> Answer:
+        """List the client's delegated holds that have been recalled, which confirms all its others.
+
+        The detail is [the tenant's held locks, its quota share, the lease numbers of the recalled holds]. The status is
+        ``CHANGED`` if there are too many to list.
+        """
+        recalled = client.recalled or set()
+        if len(recalled) > RECALLS_LISTED_MAX:
+            return (CHANGED, 0, 0, None)
+        return (OK, 0, SETTLE_MS_MAX, [client.tenant.held, client.tenant.held_max, sorted(recalled)])
+
+    def end(self, client: Client, lease_number: int, options: Options) -> Answer:
+        """End the client's own lease, or end the session ``options.session`` regardless of which client opened it."""
+        lock_table = self._lock_table
+        if not options.session:
+            lease = client.leases.get(lease_number)
+            if lease is None or lease.dead:
+                return lease_ended(client, lease_number, lease)
+            if type(lease.only) is not Hold or not lease.only.flags & TOLD:
+                lock_table.end_lease(lease, Reason.RELEASED)
+            return DONE
+        wrong = wrong_texts(options, client.tenant)
+        if wrong is not None:
+            return wrong
+        session = lock_table.session(client.tenant, options.session)
+        if session is None:
+            return lease_ended(client, 0, None)
+        if options.now:
+            lock_table.end_lease(session, Reason.SESSION_ENDED, options.reason)
+        elif not session.revoked:
+            lock_table.revoke_session(session, Reason.SESSION_ENDED, options.reason)
+        return DONE
+
+    def renew(self, client: Client, slot: int, name: str, token: int, ttl: int, session_id: bytes) -> Answer:
+        """Extend the plain lease of the hold with this token, or hand the hold over to the session ``session_id``.
+
+        Any client of the tenant may do this.
+        """
+        lock_table = self._lock_table
+        wrong = None if session_id else wrong_ttl(ttl, client.tenant)
+        if wrong is not None:
+            if wrong[0] != Status.QUOTA_TTL:
+                return wrong
+            # A lowered TTL quota must not end existing leases, so extend this one by the new maximum.
+            ttl = client.tenant.ttl_max
+        lock = lock_table.find(client.tenant, slot, name)
+        if lock is None:
+            return wrong_name(name) or NOT_HELD
+        hold = lock.hold_of(token)
+        if hold is None:
+            return NOT_HELD
+        if lock_table.is_over(hold):
+            lock_table.release_dead(hold)
+            return NOT_HELD
+        lease = hold.lease
+        if hold.key_type:
+            return HELD_BY_KEY
+        if hold.mode == CACHE:
+            return invalid("a cached 'not held' is neither extended nor handed over")
+        if isinstance(hold, DelegatedHold) and hold.revocation is None:
+            lock_table.recall(hold)
+            return ASK_AGAIN
+        if session_id:
+            return self._hand_over(client, hold, session_id)
+        if lease.session:
+            return invalid("a session holds it: keep the session alive instead")
+        if hold.revocation is not None:
+            return being_revoked(hold.revocation, lock_table.clock)
+        if lock_table.level >= DELEGATING:
+            lock_table.touch(lock)
+            lock_table.note_renewer(hold, client)
+        lock_table.extend(lease, ttl)
+        return (OK, token, lease.deadline - lock_table.clock, None)
+
+    def _hand_over(self, client: Client, hold: Hold, session_id: bytes) -> Answer:
+        lock_table = self._lock_table
+        session = lock_table.session(client.tenant, session_id)
+        if session is None or session.revoked:
+            return lease_ended(client, 0, session)
+        mine = hold.lease is session
+        if hold.lease.session and not mine:
+            return invalid("another session holds it")
+        if hold.flags & SDK_HELD and not mine and hold.lease.client is not client:
+            return invalid("an SDK's lock object holds it")
+        if hold.revocation is not None:
+            return being_revoked(hold.revocation, lock_table.clock)
+        if not mine:
+            if session.size() >= LOCKS_PER_SESSION_MAX:
+                return refused(Status.TOO_MANY_LOCKS, LOCKS_PER_SESSION_MAX)
+            was_empty = not session.held
+            lock_table.hand_over(hold, session)
+            if was_empty:
+                session.is_announced = False
+        return (OK, hold.token, session.deadline - lock_table.clock, True if session.is_announced else None)
+
+    def proclaim(self, client: Client, slot: int, name: str, token: int, options: Options) -> Answer:
+        """Change the metadata of the hold with this token."""
+        lock_table = self._lock_table
+        wrong = wrong_name(name) or wrong_texts(options, client.tenant)
+        if wrong is not None:
+            return wrong
+        lock = lock_table.find(client.tenant, slot, name)
+        hold = None if lock is None else lock.hold_of(token)
+        if hold is None or hold.mode == CACHE or lock_table.is_over(hold):
+            return NOT_HELD
+        if hold.key_type:
+            return HELD_BY_KEY
+        if hold.revocation is not None or hold.lease.revoked:
+            return NOT_HELD
+        if isinstance(hold, DelegatedHold):
+            lock_table.recall(hold)
+            return ASK_AGAIN
+        lock_table.touch(hold.lock)
+        hold.metadata = options.metadata
+        lock_table.show(hold.lock)
+        return DONE

@@ -1,0 +1,157 @@
+"""The operations on marks: gates, windows and offers (``docs/internals/locks.md``, Marks)."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from holdfast.protocol.frames import MarkKind, Status
+from holdfast.protocol.levels import is_lifted
+from holdfast.protocol.limits import DEPTH_MAX, MARK_TTL_MS_MAX, TOKEN_MAX
+from holdfast.protocol.names import prefixes_of
+from holdfast_shard.machine.table.lock_table import LockTable
+from holdfast_shard.machine.table.rows import (
+    CACHE,
+    OF_HELD,
+    OFFER,
+    Answer,
+    Client,
+    DelegatedHold,
+    Hold,
+    Lock,
+    Mark,
+    Tenant,
+)
+
+from .release import Release
+from .responses import ASK_AGAIN, BUSY, CHANGED, DONE, NOT_HELD, OK, invalid, refused, wrong_name
+
+GATE: Final = int(MarkKind.GATE)
+WINDOW: Final = int(MarkKind.WINDOW)
+
+
+class Marks:
+    def __init__(self, lock_table: LockTable, release: Release) -> None:
+        self._lock_table = lock_table
+        self._release = release
+
+    def mark(self, client: Client, slot: int, name: str, mark_kind: int, value: int, ttl: int) -> Answer:
+        """Create a mark or raise its value. Respond with ``BUSY`` and the current value if ``value`` is too low."""
+        wrong = wrong_name(name) or _wrong_mark(name, mark_kind, value, ttl)
+        if wrong is not None:
+            return wrong
+        restored = self._lock_table.restored
+        if mark_kind == GATE and value < restored.gate_floor and is_lifted(value):
+            lock = self._lock_table.find(client.tenant, slot, name)
+            gate = None if lock is None else lock.mark(GATE)
+            return (BUSY, max(restored.gate_floor, 0 if gate is None else gate.value), 0, None)
+        if mark_kind == WINDOW and restored.window_floor and value <= restored.window_floor:
+            return self._used_window(client.tenant, slot, name, ttl)
+        return self._raise(client.tenant, slot, name, mark_kind, value, ttl)
+
+    def _used_window(self, tenant: Tenant, slot: int, name: str, ttl: int) -> Answer:
+        """Respond as if the name had a window mark at the floor of a restore, and create that mark.
+
+        The mark must exist, because a job that is due marks window 0 to reserve the quota for its result.
+        """
+        floor = self._lock_table.restored.window_floor
+        answer = self._raise(tenant, slot, name, WINDOW, floor, ttl)
+        return (BUSY, floor, 0, None) if answer[0] == OK else answer
+
+    def _raise(self, tenant: Tenant, slot: int, name: str, mark_kind: int, value: int, ttl: int) -> Answer:
+        lock_table = self._lock_table
+        if mark_kind == OFFER:
+            # Store the latest token, because a current holder may not have seen the work that this offer announces.
+            value = tenant.last_token
+        until = lock_table.clock + ttl if ttl else 0
+        lock = lock_table.find(tenant, slot, name)
+        mark = None if lock is None else lock.mark(mark_kind)
+        if mark is not None:
+            if value < mark.value or (value == mark.value and mark_kind == WINDOW):
+                return (BUSY, mark.value, 0, None)
+            lock_table.raise_mark(mark, value, until)
+            return DONE
+        if tenant.held >= tenant.held_max:
+            lock_table.note_refusal(tenant, OF_HELD)
+            return refused(Status.QUOTA_HELD, tenant.held_max)
+        lock = lock_table.row(tenant, slot, name)
+        lock_table.add_mark(Mark(lock, mark_kind, value, until))
+        if mark_kind == OFFER:
+            lock_table.recall_unused(lock)
+            lock_table.wake(lock)
+        return (OK, 1, 0, None)
+
+    def withdraw(self, client: Client, slot: int, name: str, token: int) -> Answer:
+        """Remove the offer that makes a lock name available to claims.
+
+        A holder passes its token to report that the work is done. In that case the offer is kept if it was made after
+        the holder got the lock.
+        """
+        lock_table = self._lock_table
+        lock = lock_table.find(client.tenant, slot, name)
+        if lock is None:
+            return wrong_name(name) or NOT_HELD
+        if token and self._living_hold(lock, token) is None:
+            return NOT_HELD
+        offer = lock.mark(OFFER)
+        if offer is None:
+            return DONE if token else NOT_HELD
+        if token and token <= offer.value:
+            return (CHANGED, 0, 0, None)
+        lock_table.remove_mark(offer)
+        return DONE
+
+    def finish(self, client: Client, slot: int, name: str, token: int, mark_kind: int, window: int, ttl: int) -> Answer:
+        """Record that a job is finished, by storing its window mark or withdrawing its offer, and release the hold. Do
+        nothing if the lock is not held under this token."""
+        lock_table = self._lock_table
+        if mark_kind not in (WINDOW, OFFER):
+            return invalid(f"the kind of mark to finish must be {WINDOW} or {OFFER}, got {mark_kind}")
+        wrong = wrong_name(name) or (_wrong_mark(name, mark_kind, window, ttl) if mark_kind == WINDOW else None)
+        if wrong is not None:
+            return wrong
+        lock = lock_table.find(client.tenant, slot, name)
+        hold = None if lock is None else self._living_hold(lock, token)
+        if hold is None:
+            return NOT_HELD
+        if isinstance(hold, DelegatedHold) and hold.revocation is None:
+            lock_table.recall(hold)
+            return ASK_AGAIN
+        if mark_kind == OFFER:
+            self.withdraw(client, slot, name, token)
+        else:
+            self._record_window(hold.lock, window, lock_table.clock + ttl if ttl else 0)
+        return self._release.release(client, slot, name, token, on_behalf=0)
+
+    def _record_window(self, lock: Lock, window: int, until: int) -> None:
+        """Create the window mark or raise its value. The quota is not checked, because the mark takes over the quota of
+        the hold that is being released."""
+        mark = lock.mark(WINDOW)
+        if mark is None:
+            self._lock_table.touch(lock)
+            self._lock_table.add_mark(Mark(lock, WINDOW, window, until))
+        elif window > mark.value:
+            self._lock_table.raise_mark(mark, window, until)
+
+    def _living_hold(self, lock: Lock, token: int) -> Hold | None:
+        hold = lock.hold_of(token)
+        return None if hold is None or hold.mode == CACHE or hold.key_type or self._lock_table.is_over(hold) else hold
+
+    def unmark(self, client: Client, slot: int, name: str) -> Answer:
+        lock = self._lock_table.find(client.tenant, slot, name)
+        if lock is None or lock.marks is None:
+            return wrong_name(name) or NOT_HELD
+        for kind in sorted(lock.marks):
+            self._lock_table.remove_mark(lock.marks[kind])
+        return DONE
+
+
+def _wrong_mark(name: str, kind: int, value: int, ttl: int) -> Answer | None:
+    if not 0 <= kind <= OFFER:
+        return invalid(f"the kind of a mark is 0 to {OFFER}")
+    if not 0 <= value <= TOKEN_MAX:
+        return invalid(f"the value of a mark is 0 to {TOKEN_MAX}")
+    if not 0 <= ttl <= MARK_TTL_MS_MAX:
+        return invalid(f"a mark is kept for at most {MARK_TTL_MS_MAX} ms, or with 0 for ever")
+    if kind == OFFER and not 1 <= len(prefixes_of(name)) <= DEPTH_MAX:
+        return invalid(f"an offered name has 1 to {DEPTH_MAX} of the separators '/' and ':', as in 'orders/17'")
+    return None

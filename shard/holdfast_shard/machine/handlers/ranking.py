@@ -1,0 +1,133 @@
+"""A LIST that returns only the first locks by name or by age, so that a router can sort a whole cluster's list.
+
+No index is kept for it, because that would make every acquire more expensive. A read scans as many names as its budget
+allows, and builds views only for those that rank ahead of the best ones so far.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from operator import itemgetter
+from typing import Any, Final
+
+from holdfast.protocol.frames import UNREADABLE, LockView, RankedPage, Ranking, decoder
+from holdfast.protocol.limits import LIST_PAGE_MAX, READ_ROWS_PER_GROUP_REQUEST_MAX, SLOTS
+from holdfast_shard.machine.base import ReadBudget
+from holdfast_shard.machine.table.lock_table import LockTable
+from holdfast_shard.machine.table.rows import CACHE, Lock, Tenant
+from holdfast_shard.machine.table.sorted_keys import FEW
+
+SCANNED_PER_ROW: Final = 8
+"""The number of names or slots that can be compared for the cost of reading one row."""
+ROWS_MAX: Final = READ_ROWS_PER_GROUP_REQUEST_MAX // 4
+"""The work after which a scan stops, so that it delays the group's other requests by only a few milliseconds."""
+
+View = Callable[[Lock, ReadBudget, int], LockView]
+"""A function that returns the view of a lock with at most the given number of holders, and charges the budget."""
+
+_SCANNED_MAX: Final = ROWS_MAX * SCANNED_PER_ROW
+_decode_ranking: Final = decoder(Ranking)
+
+
+def ranked_page(
+    lock_table: LockTable, tenant: Tenant, prefix: str, start: tuple[int, str], asked: bytes, view: View,
+    budget: ReadBudget,
+) -> RankedPage | None:  # fmt: skip
+    """Scan from after the (slot, name) ``start``, and return the best locks. Return None if ``asked`` is invalid."""
+    try:
+        ranking = _decode_ranking(asked)
+    except UNREADABLE:
+        return None
+    bounds = [bound for bound in (ranking.after, ranking.before) if bound is not None]
+    if not 0 < ranking.count <= LIST_PAGE_MAX + 1 or any(isinstance(bound, str) == ranking.by_age for bound in bounds):
+        return None
+    scan = _Scan(lock_table, tenant.number, prefix, ranking, view)
+    cursor = scan.run(*start)
+    views = scan.best()
+    budget.rows_left -= scan.rows_used
+    # A page has at most one holder per lock, so it stays well below the size limit of a message.
+    for each in views:
+        budget.bytes_left -= len(each.name) + sum(len(row.metadata) + len(row.process) for row in each.holders)
+    return RankedPage(views, cursor, lock_table.clock)
+
+
+class _Scan:
+    """One pass over a tenant's slots. It has a full budget of its own, so that every page makes good progress."""
+
+    def __init__(self, lock_table: LockTable, tenant: int, prefix: str, ranking: Ranking, view: View) -> None:
+        self._lock_table = lock_table
+        self._tenant = tenant
+        self._prefix = prefix
+        self._ranking = ranking
+        self._view = view
+        self._scanned = 0
+        """The work done so far, in comparisons."""
+        self._found: list[tuple[Any, LockView]] = []
+        self._after: Any = ranking.after or ((-1, 0) if ranking.by_age else "")
+        self._worst: Any = ranking.before
+        """The rank that a lock must beat. It improves whenever enough locks have been found."""
+
+    @property
+    def rows_used(self) -> int:
+        return self._scanned // SCANNED_PER_ROW
+
+    def run(self, first_slot: int, after: str) -> str:
+        """Scan until the budget is used up, and return the cursor at which to continue, or an empty string."""
+        tables = self._lock_table.tables
+        self._scanned += SLOTS - first_slot
+        for slot in range(first_slot, SLOTS):
+            locks = tables[slot].get(self._tenant)
+            if locks:
+                if self._scanned >= _SCANNED_MAX and slot > first_slot:
+                    return f"{slot}:"
+                stopped_at = self._slot(slot, locks, after if slot == first_slot else "")
+                if stopped_at:
+                    return f"{slot}:{stopped_at}"
+        return ""
+
+    def _slot(self, slot: int, locks: dict[str, Lock], after: str) -> str:
+        """Scan the names that follow ``after``. Return the last one if the budget ended there."""
+        prefix, by_age, lowest = self._prefix, self._ranking.by_age, self._after
+        names: Iterable[str]
+        if len(locks) < 2 * FEW:
+            names = sorted(locks)
+            self._scanned += len(locks) // 2
+        else:
+            start = max(after, prefix, "" if by_age else lowest)
+            names, _ = self._lock_table.name_order.starting_at(self._tenant, slot, locks, start)
+        for name in names:
+            self._scanned += 1
+            if name > after and name.startswith(prefix):
+                rank = self._oldest_grant(locks[name]) if by_age else name
+                if rank is not None and rank > lowest:
+                    if self._worst is None or rank < self._worst:
+                        self._keep(rank, locks[name])
+                    elif not by_age:
+                        break
+            elif name > prefix and name > after:
+                break
+            if name > after and self._scanned >= _SCANNED_MAX:
+                return name
+        return ""
+
+    def _oldest_grant(self, lock: Lock) -> tuple[int, int] | None:
+        """Return the time and token of the grant to the first holder that a view would show."""
+        for hold in lock.holders:
+            self._scanned += 2
+            if hold.mode != CACHE and not self._lock_table.is_over(hold):
+                return (hold.since, hold.token)
+        return None
+
+    def _keep(self, rank: Any, lock: Lock) -> None:
+        view = self._view(lock, ReadBudget(), 1)
+        self._scanned += SCANNED_PER_ROW * max(lock.crowd, 1)
+        if view.holders or view.waiters or view.closed_ms or view.marks:
+            self._found.append((rank, view))
+            if len(self._found) >= 2 * self._ranking.count:
+                self.best()
+                self._worst = self._found[-1][0]
+
+    def best(self) -> list[LockView]:
+        self._found.sort(key=itemgetter(0))
+        del self._found[self._ranking.count :]
+        return [view for _, view in self._found]

@@ -1,0 +1,224 @@
+"""CREATE and UPDATE: the keys of Redis clients (``docs/internals/locks.md``, Redis keys).
+
+A key is an exclusive hold whose metadata is its value. Its lease belongs to ``Tenant.key_owner`` and not to the client
+that wrote it, so no operation can reach the lease by its number, and the key can move to another group.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from holdfast.protocol.frames import Options, Status
+from holdfast.protocol.limits import KEY_TTL_MS_MAX, KEY_VALUE_SHOWN_MAX, TTL_MS_MAX
+from holdfast.protocol.redis_keys import FOREVER, KeyType, KeyView, key_digest
+from holdfast_shard.machine.move_records import MovedKey
+from holdfast_shard.machine.table.account import FOUND_BUSY, TRIED
+from holdfast_shard.machine.table.lease_table import RELEASED
+from holdfast_shard.machine.table.lock_table import LockTable
+from holdfast_shard.machine.table.rows import (
+    CACHE,
+    EXCLUSIVE,
+    KEY_SHIFT,
+    OF_HELD,
+    Answer,
+    Client,
+    Hold,
+    Lease,
+    Lock,
+    Revocation,
+    Tenant,
+)
+from holdfast_shard.machine.table.timers import NEVER
+
+from .responses import ASK_AGAIN, BUSY, CHANGED, DONE, OK, invalid, refused, wrong_name, wrong_texts
+
+_FOREIGN: Final = int(KeyType.FOREIGN)
+_STRING: Final = int(KeyType.STRING)
+_SORTED_SET: Final = int(KeyType.SORTED_SET)
+_FREE: Final = int(KeyType.FREE)
+
+
+class Keys:
+    """The handlers for CREATE and UPDATE, and the steps by which a key leaves a group and enters another."""
+
+    __slots__ = ("_lock_table",)
+
+    def __init__(self, lock_table: LockTable) -> None:
+        self._lock_table = lock_table
+
+    def create(self, client: Client, slot: int, name: str, replaced_token: int, ttl: int, options: Options) -> Answer:
+        """Grant a key if the name is free, or in place of the client's own hold with ``replaced_token``."""
+        lock_table, tenant = self._lock_table, client.tenant
+        if options.mode != _STRING and options.mode != _SORTED_SET:
+            return invalid(f"the type of a new key must be {_STRING} or {_SORTED_SET}, got {options.mode}")
+        wrong = wrong_name(name) or _wrong_ttl(ttl, tenant) or wrong_texts(options, tenant)
+        if wrong is not None:
+            return wrong
+        lock = self._find(tenant, slot, name)
+        if lock is None or lock_table.is_free(lock):
+            if tenant.held >= tenant.held_max:
+                lock_table.note_refusal(tenant, OF_HELD)
+                return refused(Status.QUOTA_HELD, tenant.held_max)
+            return self._grant(lock_table.row(tenant, slot, name), self._deadline(ttl), options)
+        if self._has_ended_holder(lock):
+            return ASK_AGAIN
+        hold = lock.hold_of(replaced_token)
+        if hold is not None and _may_replace(client, hold):
+            lock_table.free(hold, RELEASED)
+            return self._grant(lock, self._deadline(ttl), options)
+        if lock.queue is None and (_is_only_cached(lock) or lock_table.unsettled(lock) is not None):
+            return (CHANGED, 0, 0, None)
+        tenant.account.note_contention(lock_table.clock, slot, name, TRIED)
+        tenant.account.note_failure(FOUND_BUSY)
+        return (BUSY, 0, 0, self._view(lock))
+
+    def update(
+        self, client: Client, slot: int, name: str, token: int, deadline: int, ttl: int, options: Options
+    ) -> Answer:
+        """Change or delete a key that has this ``token`` and ``deadline``, and the digest ``options.request``. Any of
+        the three is ignored if it is 0 or empty. A ``ttl`` of 0 keeps the deadline."""
+        lock_table, tenant, new_type = self._lock_table, client.tenant, options.mode
+        if not 0 <= new_type <= _FREE:
+            return invalid(f"the type of a key must be 0 to {_FREE}, got {new_type}")
+        wrong = wrong_name(name) or (_wrong_ttl(ttl, tenant) if ttl else None) or wrong_texts(options, tenant)
+        if wrong is not None:
+            return wrong
+        lock = self._find(tenant, slot, name)
+        if lock is None:
+            return (BUSY, 0, 0, KeyView(_FREE))
+        delegated = lock_table.unsettled(lock)
+        if delegated is not None:
+            lock_table.recall(delegated)
+        if delegated is not None or self._has_ended_holder(lock):
+            return ASK_AGAIN
+        key = lock.key
+        if key is None or not _matches(key, token, deadline, options.request):
+            return (BUSY, 0, 0, self._view(lock))
+        if new_type == _FREE:
+            lock_table.free(key, RELEASED)
+            lock_table.pass_on(lock)
+            return DONE
+        if key.revocation is not None:
+            return (BUSY, 0, 0, self._view(lock))
+        return self._change(key, self._deadline(ttl) if ttl else key.lease.deadline, options)
+
+    def _change(self, key: Hold, deadline: int, options: Options) -> Answer:
+        lock_table, lock, new_type = self._lock_table, key.lock, options.mode
+        if new_type and (new_type != key.key_type or (new_type == _STRING and options.metadata != key.metadata)):
+            # A string's value identifies its holder, so another value is another grant.
+            lock_table.free(key, RELEASED)
+            return self._grant(lock, deadline, options)
+        lock_table.touch(lock)
+        if new_type and options.metadata != key.metadata:
+            key.metadata = options.metadata
+            lock_table.show(lock)
+        # The deadline may fall, so the timer must be taken out before it changes.
+        lock.tenant.timers.discard(key.lease)
+        key.lease.deadline = deadline
+        lock.tenant.timers.add(key.lease, deadline)
+        return (OK, key.token, 0, None)
+
+    def _find(self, tenant: Tenant, slot: int, name: str) -> Lock | None:
+        """Free the name's ended holds, and return its row if it still has one."""
+        lock = self._lock_table.find(tenant, slot, name)
+        if lock is None:
+            return None
+        self._lock_table.free_dead(lock)
+        return self._lock_table.find(tenant, slot, name)
+
+    def _has_ended_holder(self, lock: Lock) -> bool:
+        """Return whether the work budget has left an ended hold in place, so that the name may in fact be free."""
+        return lock.held is not None and self._lock_table.is_over(lock.holders[0])
+
+    def _deadline(self, ttl: int) -> int:
+        return NEVER if ttl == FOREVER else self._lock_table.clock + ttl
+
+    def _remaining_ms(self, deadline: int) -> int:
+        return FOREVER if deadline == NEVER else deadline - self._lock_table.clock
+
+    def _open_lease(self, tenant: Tenant, deadline: int) -> Lease:
+        return self._lock_table.open_lease(tenant.key_owner(), tenant.next_order(), deadline - self._lock_table.clock)
+
+    def _grant(self, lock: Lock, deadline: int, options: Options) -> Answer:
+        key = self._lock_table.grant(lock, self._open_lease(lock.tenant, deadline), 0, EXCLUSIVE, 1)
+        key.flags, key.metadata = options.mode << KEY_SHIFT, options.metadata
+        return (OK, key.token, 0, None)
+
+    def _view(self, lock: Lock) -> KeyView:
+        if lock.held is None or _is_only_cached(lock):
+            closed_ms = lock.closed_until - self._lock_table.clock
+            is_closed = closed_ms > 0 or lock.queue is not None
+            return KeyView(_FOREIGN, b"", max(closed_ms, 1)) if is_closed else KeyView(_FREE)
+        hold = lock.holders[0]
+        remaining_ms = self._remaining_ms(hold.lease.deadline if hold.revocation is None else hold.revocation.until)
+        if not hold.key_type or hold.revocation is not None:
+            return KeyView(_FOREIGN, b"", remaining_ms)
+        value = hold.metadata if len(hold.metadata) <= KEY_VALUE_SHOWN_MAX else None
+        return KeyView(hold.key_type, value, remaining_ms, shown_deadline(hold), hold.token)
+
+    # Moving slots. The hold goes on in the other group, so a move is neither an end nor a grant.
+
+    def exported(self, key: Hold) -> MovedKey:
+        lock, revocation = key.lock, key.revocation
+        return MovedKey(
+            lock.tenant.number, lock.slot, lock.name, key.key_type, key.metadata, key.token,
+            self._remaining_ms(key.lease.deadline), self._lock_table.clock - key.since, key.caller,
+            None if revocation is None else (revocation.reason, revocation.text),
+        )  # fmt: skip
+
+    def give_up(self, key: Hold) -> None:
+        lock_table, lock = self._lock_table, key.lock
+        lock_table.touch(lock)
+        lock.remove(key)
+        key.lease.detach(key)
+        lock_table.remove_lease(key.lease)
+        self._count(lock.tenant, -1)
+        lock_table.drop_if_free(lock)
+
+    def take(self, tenant: Tenant, row: MovedKey) -> None:
+        lock_table = self._lock_table
+        lock = lock_table.row(tenant, row.slot, row.name)
+        lease = self._open_lease(tenant, self._deadline(row.remaining_ms))
+        key = Hold(lock, lease, 0, row.token, EXCLUSIVE, 1, max(lock_table.clock - row.held_ms, 0))
+        key.flags, key.metadata, key.caller = row.key_type << KEY_SHIFT, row.value, row.caller
+        if row.revocation is not None:
+            key.revocation = Revocation(row.revocation[0], lease.deadline, row.revocation[1])
+        lock.add(key)
+        lease.attach(key)
+        self._count(tenant, 1)
+        lock_table.show(lock)
+
+    def _count(self, tenant: Tenant, keys: int) -> None:
+        tenant.held += keys
+        tenant.work += 1
+        tenant.account.holding += keys
+        tenant.account.lock_ms -= keys * self._lock_table.clock
+
+
+def shown_deadline(key: Hold) -> int:
+    """Return a key's deadline as callers see it and name it in their conditions."""
+    return FOREVER if key.lease.deadline == NEVER else key.lease.deadline
+
+
+def _matches(key: Hold, token: int, deadline: int, digest: bytes) -> bool:
+    if (token and token != key.token) or (deadline and deadline != shown_deadline(key)):
+        return False
+    return not digest or digest == key_digest(key.key_type, key.metadata)
+
+
+def _may_replace(client: Client, hold: Hold) -> bool:
+    """Return whether this is a plain exclusive hold of the client that nobody has revoked."""
+    is_plain = type(hold) is Hold and hold.mode == EXCLUSIVE and not hold.order and not hold.lease.session
+    return is_plain and hold.counted and hold.lease.client is client and hold.revocation is None
+
+
+def _is_only_cached(lock: Lock) -> bool:
+    return lock.held is not None and lock.holders[0].mode == CACHE
+
+
+def _wrong_ttl(ttl: int, tenant: Tenant) -> Answer | None:
+    if ttl != FOREVER and not 1 <= ttl <= KEY_TTL_MS_MAX:
+        return invalid(f"the TTL of a key must be 1 to {KEY_TTL_MS_MAX} ms, got {ttl}")
+    if tenant.ttl_max < min(ttl, TTL_MS_MAX):
+        return refused(Status.QUOTA_TTL, tenant.ttl_max)
+    return None

@@ -1,0 +1,252 @@
+"""The operations that end a hold or a wait (RELEASE, FORCE and CANCEL), and SETTLE, which ends a delegation."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from holdfast.protocol.frames import (
+    BY_HOLDER,
+    FOR_OTHER,
+    LEFT,
+    SDK_HELD,
+    Options,
+    Reason,
+)
+from holdfast.protocol.limits import (
+    METADATA_BYTES_MAX,
+)
+from holdfast_shard.machine.table.lease_table import RELEASED
+from holdfast_shard.machine.table.lock_table import LockTable
+from holdfast_shard.machine.table.rows import (
+    CACHE,
+    TOLD,
+    Answer,
+    Client,
+    DelegatedHold,
+    Hold,
+    Lease,
+    Session,
+    Waiter,
+)
+
+from .responses import (
+    ASK_AGAIN,
+    CANCELLED,
+    DONE,
+    HELD_BY_KEY,
+    NEVER_ENDS,
+    NOT_HELD,
+    OK,
+    QUEUED,
+    being_revoked,
+    invalid,
+    wrong_name,
+    wrong_texts,
+)
+
+
+class Release:
+    """The handlers for RELEASE, FORCE, SETTLE and CANCEL."""
+
+    __slots__ = ("_lock_table",)
+
+    def __init__(self, lock_table: LockTable) -> None:
+        self._lock_table = lock_table
+
+    def release(self, client: Client, slot: int, name: str, token: int, on_behalf: int) -> Answer:
+        """Release the hold with this token. If a lock object in another SDK client still relies on the hold, revoke it
+        instead.
+
+        ``on_behalf`` is ``BY_HOLDER``, ``FOR_OTHER`` or 0 (see ``holdfast.protocol.frames``).
+        """
+        lock_table = self._lock_table
+        lock = lock_table.find(client.tenant, slot, name)
+        if lock is None:
+            return wrong_name(name) or NOT_HELD
+        hold = lock.hold_of(token)
+        if hold is None:
+            return NOT_HELD
+        if lock_table.is_over(hold):
+            lock_table.release_dead(hold)
+            return NOT_HELD
+        is_own = hold.lease.client is client and on_behalf != FOR_OTHER
+        if isinstance(hold, DelegatedHold) and not is_own and hold.revocation is None:
+            # The group cannot tell whether this token is the one in use, however long the hold's client has been
+            # silent.
+            lock_table.recall(hold)
+            return ASK_AGAIN
+        if hold.key_type:
+            # A Redis client receives no events, so no caller may end its key before the deadline.
+            if lock.is_held_forever:
+                return NEVER_ENDS
+            until = hold.lease.deadline
+        elif on_behalf == FOR_OTHER:
+            until = hold.lease.deadline if hold.flags & SDK_HELD else 0
+        else:
+            until = 0 if on_behalf == BY_HOLDER else _relied_on_until(hold, client)
+        if until > lock_table.clock:
+            lock_table.revoke(hold, Reason.RELEASED, "", until)
+            return (OK, 0, 0, (hold.revocation.until if hold.revocation else lock_table.clock) - lock_table.clock)
+        if hold.count > 1:
+            lock_table.touch(lock)
+            hold.count -= 1
+            lock_table.show(lock)
+            return DONE
+        if hold.lease.client is not client or not hold.seq:
+            # Notify the owner. This includes holds handed over to a session, whose client may act for many callers.
+            lock_table.lose(hold, Reason.RELEASED)
+        lock_table.free(hold, RELEASED)
+        lock_table.pass_on(lock)
+        return DONE
+
+    def force(self, client: Client, slot: int, name: str, token: int, options: Options) -> Answer:
+        """Break the hold with this token or, if ``token`` is 0, all holds of the name."""
+        lock_table = self._lock_table
+        wrong = wrong_texts(options, client.tenant)
+        if wrong is not None:
+            return wrong
+        lock = lock_table.find(client.tenant, slot, name)
+        if lock is None:
+            return wrong_name(name) or NOT_HELD
+        lock_table.free_dead(lock)
+        if token:
+            named = lock.hold_of(token)
+            victims = [] if named is None or named.mode == CACHE else [named]
+        else:
+            lock_table.work.charge_crowd(client.tenant, len(lock.holders), 1)
+            victims = [hold for hold in lock.holders if hold.mode != CACHE]
+        victims = [hold for hold in victims if not lock_table.is_over(hold)]
+        if not victims:
+            return NOT_HELD
+        delegated = lock_table.unsettled(lock)
+        if delegated is not None:
+            lock_table.recall(delegated)
+            return ASK_AGAIN
+        if lock.is_held_forever and not options.now:
+            return NEVER_ENDS
+        take = lock_table.break_now if options.now else lock_table.revoke
+        for hold in victims:
+            take(hold, Reason.FORCED, options.reason)
+        lock_table.pass_on(lock)
+        return DONE
+
+    def settle(
+        self,
+        client: Client,
+        slot: int,
+        name: str,
+        token: int,
+        held_ms: int,
+        reliance: int,
+        metadata: bytes,
+        caller: str,
+    ) -> Answer:
+        """Turn a delegated hold into an ordinary hold under ``token``. The client's local user has already held the
+        lock for ``held_ms``. ``caller`` identifies that user, unless it is empty.
+
+        Any client may send this, because the client that acquired the hold may be gone. ``reliance`` says who relies on
+        the hold from now on: ``SDK_HELD`` means a lock object of the sender, ``LEFT`` means a user that will take the
+        hold over through another client, and 0 means any caller that has the token. A client may also send these values
+        for a hold that is already settled. ``LEFT`` and 0 take effect only if no other client relies on the hold.
+        """
+        lock_table = self._lock_table
+        if len(metadata) > METADATA_BYTES_MAX:
+            return invalid(f"metadata has at most {METADATA_BYTES_MAX} bytes")
+        lock = lock_table.find(client.tenant, slot, name)
+        if lock is None:
+            return wrong_name(name) or NOT_HELD
+        hold = lock.hold_of(token)
+        if hold is None or hold.mode == CACHE:
+            return NOT_HELD
+        if lock_table.is_over(hold):
+            lock_table.release_dead(hold)
+            return NOT_HELD
+        if hold.key_type:
+            return HELD_BY_KEY
+        if hold.revocation is not None:
+            return being_revoked(hold.revocation, lock_table.clock)
+        if isinstance(hold, DelegatedHold):
+            # Drop metadata that exceeds the quota, so that the holder keeps the lock.
+            fits = len(metadata) <= client.tenant.metadata_max
+            since = max(lock_table.clock - max(held_ms, 0), hold.since)
+            hold = lock_table.settle(hold, token, since, metadata if fits else b"", caller)
+        if reliance == SDK_HELD:
+            if hold.kept == _AWAITING_RENEWER:
+                lock_table.touch(lock)
+                hold.kept = (client.number, 0)
+        elif _relied_on_until(hold, client) <= lock_table.clock:
+            lock_table.touch(lock)
+            if reliance != LEFT:
+                hold.flags &= ~SDK_HELD
+            elif hold.flags & SDK_HELD:
+                hold.kept = _AWAITING_RENEWER
+        return (OK, token, hold.lease.deadline - lock_table.clock, None)
+
+    def cancel(self, client: Client, seq: int, slot: int, name: str, lease_number: int, acquire_seq: int) -> Answer:
+        """Cancel the acquire with sequence number ``acquire_seq``. Free its hold or waiter, and ensure that a delayed
+        duplicate of the acquire has no effect."""
+        lock_table = self._lock_table
+        if not 0 < acquire_seq < seq:
+            return invalid("a cancel names an acquire with a lower seq")
+        response: Answer | None = None
+        if acquire_seq >= client.watermark:
+            response = client.answers.get(acquire_seq)
+            client.answers[acquire_seq] = CANCELLED
+            if response is None or response[0] not in (OK, QUEUED):
+                return DONE
+        lease = client.leases.get(lease_number or acquire_seq)
+        item = None if lease is None else self._find(lease, acquire_seq, response, slot, name)
+        if item is None:
+            item = self._handed_over(client, acquire_seq, slot, name)
+        if item is None or (isinstance(item, Hold) and item.flags & TOLD):
+            return DONE
+        lock = item.lock
+        lock_table.touch(lock)
+        if isinstance(item, Waiter):
+            lock_table.note_failed_wait(item, Reason.CANCELLED)
+            lock_table.dequeue(item)
+            if not item.lease.session:
+                lock_table.remove_lease(item.lease)
+        elif item.count > 1:
+            item.count -= 1
+            lock_table.show(lock)
+            return DONE
+        else:
+            if isinstance(item.lease, Session) and item.token in item.lease.origins:
+                lock_table.lose(item, Reason.CANCELLED)
+            lock_table.free(item, Reason.CANCELLED)
+        lock_table.pass_on(lock)
+        return DONE
+
+    def _handed_over(self, client: Client, seq: int, slot: int, name: str) -> Hold | None:
+        """Return the hold that the acquire with sequence number ``seq`` obtained, if that hold has been handed over to
+        a session."""
+        hold = self._lock_table.handed_over.get((client.tenant.number, client.number, seq))
+        return hold if hold is not None and hold.lock is self._lock_table.find(client.tenant, slot, name) else None
+
+    def _find(self, lease: Lease, seq: int, response: Answer | None, slot: int, name: str) -> Hold | Waiter | None:
+        """Return the hold or waiter of the acquire ``seq`` in ``lease``. Search by lock name first, because a lease can
+        cover many locks."""
+        lock = self._lock_table.find(lease.client.tenant, slot, name)
+        if lock is not None:
+            waiter = lock.queue.get((lease.client.number, seq)) if lock.queue is not None else None
+            if waiter is not None:
+                return waiter if waiter.lease is lease else None
+            # A reentrant acquire has no hold of its own. Its response carries the token of the session's existing hold.
+            hold = None if response is None else lock.hold_of(response[1])
+            if response is not None and hold is not None and hold.lease is lease and hold.token == response[1]:
+                return hold
+        return lease.find_seq(seq)
+
+
+_AWAITING_RENEWER: Final = (0, 0)
+"""The value of ``Hold.kept`` after a SETTLE with ``LEFT``. It means that nobody will rely on the hold except the client
+that takes it over."""
+
+
+def _relied_on_until(hold: Hold, client: Client) -> int:
+    """Return the time until which another client may rely on the hold that ``client`` is releasing, or 0 if no other
+    client relies on it."""
+    if not hold.flags & SDK_HELD or hold.lease.client is client:
+        return 0
+    return hold.kept[1] if hold.kept is not None and hold.kept[0] == client.number else hold.lease.deadline

@@ -1,0 +1,95 @@
+"""The responses and argument checks that several operation handlers share."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from holdfast.protocol.errors import InvalidName
+from holdfast.protocol.frames import (
+    Options,
+    Reason,
+    Status,
+)
+from holdfast.protocol.limits import (
+    METADATA_BYTES_MAX,
+    NAME_BYTES_MAX,
+    REASON_BYTES_MAX,
+    TTL_MS_MAX,
+    TTL_MS_MIN,
+)
+from holdfast.protocol.names import check_name
+from holdfast_shard.machine.table.rows import (
+    Answer,
+    Client,
+    Lease,
+    Revocation,
+    Tenant,
+)
+
+PLAIN_OPTIONS: Final = Options()
+OK: Final = int(Status.OK)
+QUEUED: Final = int(Status.QUEUED)
+BUSY: Final = int(Status.BUSY)
+CHANGED: Final = int(Status.CHANGED)
+DONE: Final[Answer] = (OK, 0, 0, None)
+NOT_HELD: Final[Answer] = (int(Status.NOT_HELD), 0, 0, None)
+CANCELLED: Final[Answer] = (int(Status.CANCELLED), 0, 0, None)
+ASK_AGAIN: Final[Answer] = (int(Status.MOVED), 0, 0, None)
+"""The response that makes a client resend the operation, for example while a delegated hold is being recalled. Its
+status is MOVED, which every SDK release retries."""
+HELD_BY_KEY: Final[Answer] = (int(Status.INVALID), 0, 0, "a Redis client's key holds it: change it with Redis commands")
+_NO_TTL: Final = "a Redis client's key without a TTL holds it: delete the key, or break it with 'now'"
+NEVER_ENDS: Final[Answer] = (int(Status.INVALID), 0, 0, _NO_TTL)
+"""The response to an attempt to revoke a key that has no deadline at which the revocation could end it."""
+
+
+def refused(status: Status, detail: object = None) -> Answer:
+    return (int(status), 0, 0, detail)
+
+
+def invalid(what: str) -> Answer:
+    return (int(Status.INVALID), 0, 0, what)
+
+
+def wrong_name(name: str) -> Answer | None:
+    """Return an error response if the lock name is invalid, otherwise None. A name that is already in the lock table
+    needs no check."""
+    if 0 < len(name) * 4 <= NAME_BYTES_MAX and name.isprintable():
+        return None  # a fast path for most names that avoids calling interpreted code
+    try:
+        check_name(name)
+    except InvalidName as error:
+        return invalid(str(error))
+    return None
+
+
+def wrong_ttl(ttl: int, tenant: Tenant) -> Answer | None:
+    if TTL_MS_MIN <= ttl <= tenant.ttl_max:
+        return None
+    if TTL_MS_MIN <= ttl <= TTL_MS_MAX:
+        return refused(Status.QUOTA_TTL, tenant.ttl_max)
+    return invalid(f"ttl is {TTL_MS_MIN} to {TTL_MS_MAX} ms")
+
+
+def wrong_texts(options: Options, tenant: Tenant) -> Answer | None:
+    if len(options.metadata) > METADATA_BYTES_MAX:
+        return invalid(f"metadata has at most {METADATA_BYTES_MAX} bytes")
+    if len(options.reason) * 4 > REASON_BYTES_MAX and len(options.reason.encode()) > REASON_BYTES_MAX:
+        return invalid(f"a reason has at most {REASON_BYTES_MAX} bytes")
+    if len(options.metadata) > tenant.metadata_max:
+        return refused(Status.QUOTA_METADATA, tenant.metadata_max)
+    return None
+
+
+def lease_ended(client: Client, number: int, lease: Lease | None) -> Answer:
+    """Return a ``LEASE_ENDED`` response with the detail [reason, text]. The reason is NONE if the group has no record
+    of why the lease ended."""
+    if lease is not None:
+        return refused(Status.LEASE_ENDED, [lease.dead or lease.revoked, lease.text])
+    _, reason, text = client.ended.get(number, (0, int(Reason.NONE), ""))
+    return refused(Status.LEASE_ENDED, [reason, text])
+
+
+def being_revoked(revocation: Revocation, clock: int) -> Answer:
+    """Return the response to an attempt to renew a revoked hold."""
+    return (CHANGED, 0, revocation.until - clock, [revocation.reason, revocation.text])

@@ -1,0 +1,663 @@
+"""Tenants and API keys: validation, exactly-once changes, and the audit record of each change.
+
+This module is part of the meta machine. It checks permissions against the state at the time the change is applied, so a
+key revoked in an earlier entry is rejected even if the router still considered it valid.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Iterable, Iterator
+from dataclasses import dataclass
+from itertools import chain
+from typing import Any, Final
+
+import msgspec
+
+from holdfast.protocol._key_expiry import NO_EXPIRY, KeyExpiry, check_key_durations
+from holdfast.protocol.changes import (
+    CHANGE_ID_BYTES,
+    Action,
+    AuditRecord,
+    Change,
+    Changed,
+    ClusterAction,
+    CreateExpiringKey,
+    CreateJoinToken,
+    CreateKey,
+    CreateTenant,
+    DeleteTenant,
+    Note,
+    ResumeTenant,
+    RevokeKey,
+    RotateKey,
+    RotateKeyWithExpiry,
+    SetTenant,
+    SuspendTenant,
+)
+from holdfast.protocol.errors import Code, Conflict, Forbidden, HoldfastError, InvalidArgument, NotFound
+from holdfast.protocol.frames import decoder
+from holdfast.protocol.levels import HARDENED, REVOKING
+from holdfast.protocol.limits import (
+    CHANGES_REMEMBERED_ALL_MAX,
+    CHANGES_REMEMBERED_MAX,
+    DISPLAY_BYTES_MAX,
+    KEY_NAME_BYTES_MAX,
+    KEY_PREFIX_BYTES_MAX,
+    KEYS_MAX,
+    KEYS_PER_TENANT_MAX,
+    METADATA_BYTES_MAX,
+    PLAN_BYTES_MAX,
+    QUOTA_MAX,
+    TENANT_ID_CHARS_MAX,
+    TENANTS_MAX,
+    TTL_MS_MAX,
+    TTL_MS_MIN,
+    WAITERS_PER_LOCK_MAX,
+    WEIGHT_MAX,
+)
+from holdfast.protocol.security.api_keys import DIGEST_BYTES, ID_CHARS, SALT_BYTES
+from holdfast.protocol.tenants import OPERATOR, ApiKey, KeyRole, Quotas, Tenant, TenantState
+
+from ._key_expiries import KeyExpiries, requested_end_ms
+from .audit import Audit, Kept, Retention, View, view_of, view_of_key
+from .layout import LayoutState
+from .text_rules import TextRules, quoted
+
+_ID: Final = re.compile(r"[a-z0-9][a-z0-9-]*")
+_ROLES: Final = frozenset(KeyRole)
+_NEWEST_RULES: Final = TextRules()
+QUOTA_RANGES: Final[dict[str, tuple[int, int]]] = {
+    "rate": (1, QUOTA_MAX),
+    "burst": (1, QUOTA_MAX),
+    "in_flight": (1, QUOTA_MAX),
+    "held": (0, QUOTA_MAX),
+    "sessions": (0, QUOTA_MAX),
+    "waiters": (0, QUOTA_MAX),
+    "waiters_per_lock": (0, WAITERS_PER_LOCK_MAX),
+    "ttl_ms": (TTL_MS_MIN, TTL_MS_MAX),
+    "metadata_bytes": (0, METADATA_BYTES_MAX),
+}
+
+
+def check_tenant_id(text: str) -> None:
+    """Raise :class:`InvalidArgument` if the tenant id is invalid."""
+    if len(text) > TENANT_ID_CHARS_MAX or _ID.fullmatch(text) is None:
+        raise InvalidArgument(f"a tenant's id is 1 to {TENANT_ID_CHARS_MAX} of a-z, 0-9 and hyphen, a hyphen not first")
+
+
+def check_text(what: str, text: str, bytes_max: int, rules: TextRules = _NEWEST_RULES, *, stored: bool = False) -> None:
+    size = len(text.encode())
+    if size <= bytes_max and rules.is_label(text, stored=stored):
+        return
+    if rules.level < HARDENED:
+        raise InvalidArgument(f"{what} is printable text of at most {bytes_max} bytes")
+    if size > bytes_max:
+        raise InvalidArgument(f"{what} must have at most {bytes_max} bytes as UTF-8, got {size}")
+    raise InvalidArgument(f"{what} must not contain control characters")
+
+
+def check_display(text: str, rules: TextRules = _NEWEST_RULES, *, stored: bool = False) -> None:
+    check_text("a tenant's display name", text, DISPLAY_BYTES_MAX, rules, stored=stored)
+
+
+def check_plan(text: str, rules: TextRules = _NEWEST_RULES, *, stored: bool = False) -> None:
+    """Validate the form of a plan name. Only routers know which plans exist."""
+    check_text("a plan's name", text, PLAN_BYTES_MAX, rules, stored=stored)
+
+
+def check_weight(weight: int) -> None:
+    if not 1 <= weight <= WEIGHT_MAX:
+        raise InvalidArgument(f"a weight is 1 to {WEIGHT_MAX}, not {weight}")
+
+
+def check_quotas(quotas: Quotas) -> None:
+    for name, (low, high) in QUOTA_RANGES.items():
+        value = getattr(quotas, name)
+        if not low <= value <= high:
+            raise InvalidArgument(f"quota {name} is {low} to {high}, not {value}")
+
+
+def check_key(key: ApiKey, rules: TextRules = _NEWEST_RULES, *, stored: bool = False) -> None:
+    check_text("a key's name", key.name, KEY_NAME_BYTES_MAX, rules, stored=stored)
+    check_text("a key's prefix", key.prefix, KEY_PREFIX_BYTES_MAX, rules, stored=stored)
+    if key.role not in _ROLES:
+        raise InvalidArgument(f"a key's role is one of {', '.join(KeyRole)}")
+    if len(key.id) != ID_CHARS or len(key.salt) != SALT_BYTES or len(key.digest) != DIGEST_BYTES:
+        raise InvalidArgument("this is no API key")
+
+
+replace = msgspec.structs.replace
+ID_SHOWN: Final = 64
+"""The maximum number of characters of an unknown name that are quoted in an error message. The limit exists because
+callers can send any string."""
+
+
+class _NextRow(msgspec.Struct, array_like=True, tag=0):
+    next_number: int
+    audit_seq: int
+
+
+class _TenantRow(msgspec.Struct, array_like=True, tag=1):
+    tenant: Tenant
+    # From level 2 on:
+    counted: int = 0
+
+
+class _AuditRow(msgspec.Struct, array_like=True, tag=2):
+    record: AuditRecord
+    # From level 2 on:
+    number: int = 0
+
+
+class _AnswerRow(msgspec.Struct, array_like=True, tag=3):
+    id: bytes
+    answer: Changed
+    # From level 2 on:
+    actor: int = 0
+
+
+class _ExpiryRow(msgspec.Struct, array_like=True, tag=4):
+    key: str
+    expiry: KeyExpiry
+
+
+_Row = _NextRow | _TenantRow | _AuditRow | _AnswerRow | _ExpiryRow
+_decode_row: Callable[[bytes], _Row] = decoder(_Row)  # type: ignore[arg-type]  # msgspec accepts unions
+
+
+@dataclass(frozen=True, slots=True)
+class _Context:
+    """The context of a change that is being applied."""
+
+    change: Change
+    version: int
+    """The version of the cluster record that will include the change."""
+    key: ApiKey | None
+    """The API key of the actor (the caller who makes the change), or None if that key no longer exists."""
+    home: int
+    home_id: str
+    """The id of the actor's tenant. ``home`` is that tenant's number. If the actor's API key no longer exists,
+    ``home_id`` is empty and ``home`` is -1."""
+
+
+class Tenancy:
+    def __init__(self, tenants: Iterable[Tenant], level: int, python: str | None = None) -> None:
+        self._level = level
+        self.rules = TextRules(level, python)
+        self.tenants: dict[int, Tenant] = {}
+        self.expiries = KeyExpiries()
+        self.next_number = 1
+        """The next tenant number. Numbers are never reused."""
+        self._answers: dict[bytes, tuple[int, Changed]] = {}
+        """The responses to recent changes, by change id and oldest first. Each is stored with the tenant whose
+        retention limit it counts against."""
+        self._retention = _retention_of_answers()
+        self._more_keys = 0
+        """The total number of API keys, not counting each tenant's first key."""
+        self._touched_any = False
+        self._by_id: dict[str, int] = {}
+        self._by_key: dict[str, int] = {}
+        self._handlers: dict[type, Callable[[Any, Any, _Context], None]] = {
+            CreateTenant: self._create_tenant,
+            SetTenant: self._set_tenant,
+            SuspendTenant: self._suspend,
+            ResumeTenant: self._resume,
+            DeleteTenant: self._delete,
+            CreateKey: self._create_key,
+            CreateExpiringKey: self._create_key,
+            RotateKey: self._rotate_key,
+            RotateKeyWithExpiry: self._rotate_key,
+            RevokeKey: self._revoke_key,
+            Note: self._note,
+        }
+        for tenant in tenants:
+            self._put(tenant)
+            self.next_number = max(self.next_number, tenant.number + 1)
+        self.audit = Audit(level, counted=dict.fromkeys(self.tenants, 0))
+
+    def rise(self) -> None:
+        """Upgrade the state to level 2. Each tenant's audit records are numbered on from the numbers that the tenant
+        has already seen."""
+        self._level = REVOKING
+        self.audit = Audit(REVOKING, self.audit.seq, self.audit.tail, dict.fromkeys(self.tenants, self.audit.seq))
+        answers, self._answers = self._answers, {}
+        self._retention = _retention_of_answers()
+        for number, (_, answer) in answers.items():
+            self._remember(number, answer.tenant, answer)
+
+    def ids(self) -> dict[int, str]:
+        return {number: text for text, number in self._by_id.items()}
+
+    # Applying changes.
+
+    def change(self, change: Change, version: int, layout: LayoutState) -> tuple[Changed, bool]:
+        """Apply a change exactly once. Return the response and whether any tenant or the layout changed.
+
+        If so, the cluster record gets this ``version``. Rejections are remembered too, so that a delayed duplicate of a
+        rejected change does not take effect.
+        """
+        if len(change.id) != CHANGE_ID_BYTES:
+            return Changed(0, 0, int(Code.INVALID), f"a change id has {CHANGE_ID_BYTES} bytes"), False
+        known = self._answers.get(change.id)
+        if known is not None:
+            return known[1], False
+        self._touched_any = False
+        actor = self._actor_of(change)
+        try:
+            number = self._make(change, version, layout)
+            reached = self._reached(number, version)
+            under = change.action.under if isinstance(change.action, Note) else {}
+            answer = Changed(reached, number, key=_key_made(change.action), under=under)
+        except HoldfastError as error:
+            code = error.code if error.code is not None else Code.REJECTED
+            answer = Changed(0, 0, int(code), str(error))
+        self._remember(change.id, actor, answer)
+        return answer, self._touched_any
+
+    def _reached(self, number: int, version: int) -> int:
+        """Return the version of the cluster record that a router needs in order to show the result of the change."""
+        if self._level >= REVOKING:
+            return version if self._touched_any else version - 1
+        tenant = self.tenants.get(number)
+        gone = version if self._touched_any else 0
+        return tenant.version if tenant is not None else gone
+
+    def _actor_of(self, change: Change) -> int:
+        """Return the tenant whose retention limit the response counts against. At level 1 all tenants share one
+        limit."""
+        if self._level < REVOKING:
+            return 0
+        home = self._by_key.get(change.key)
+        if home is None and isinstance(change.action, Note):
+            return change.action.tenant
+        return -1 if home is None else home
+
+    def _remember(self, number: bytes, actor: int, answer: Changed) -> None:
+        self._answers[number] = (actor, answer)
+        dropped = self._retention.add(actor, number)
+        if dropped is not None:
+            del self._answers[dropped]
+
+    def _make(self, change: Change, version: int, layout: LayoutState) -> int:
+        """Apply a change and return the number of the affected tenant. All checks run before any state is modified."""
+        action = change.action
+        number = self._subject(change)
+        home = self._by_key.get(change.key, -1)
+        home_id = self.tenants[home].id if home in self.tenants else ""
+        context = _Context(change, version, self._authorize(change, number), home, home_id)
+        if isinstance(action, ClusterAction):
+            target, before, after = layout.change(action, version, change.when_ms)
+            self._record(context, number, target, before, after)
+            self._touched_any = before != after or layout.current.version == version
+            return number
+        tenant = self.tenants.get(number)
+        if tenant is not None and change.expected not in (0, tenant.version):
+            raise Conflict(f"tenant {tenant.id} has changed since: its version is {tenant.version}")
+        self._handlers[type(action)](action, tenant, context)
+        return number
+
+    def _subject(self, change: Change) -> int:
+        """Return the number of the tenant that the change affects."""
+        action = change.action
+        if isinstance(action, CreateTenant):
+            return self.next_number
+        if isinstance(action, Note):
+            return action.tenant
+        if isinstance(action, ClusterAction):
+            return OPERATOR
+        if isinstance(action, RotateKey | RevokeKey):
+            key = action.old if isinstance(action, RotateKey) else action.key
+            number = self._by_key.get(key)
+            if number is None or not self._sees(change, number):
+                raise NotFound(f"there is no key {key[:ID_SHOWN]}")
+            return number
+        number = self._by_id.get(action.tenant)
+        if number is None or not self._sees(change, number):
+            raise NotFound(f"there is no tenant {action.tenant[:ID_SHOWN]}")
+        return number
+
+    def _sees(self, change: Change, number: int) -> bool:
+        """Return whether the actor may know that the tenant exists. Only the operator may see other tenants."""
+        return self._by_key.get(change.key) in (OPERATOR, number)
+
+    def _authorize(self, change: Change, number: int) -> ApiKey | None:
+        """Check the actor's permission and return its key.
+
+        Return None if the key no longer exists and the change only records the outcome of an action that was started
+        with that key.
+        """
+        action = change.action
+        home = self._by_key.get(change.key)
+        if isinstance(action, Note) and action.outcome:
+            return None if home is None else self._key(home, change.key)
+        if home is None:
+            raise Forbidden("this key was revoked")
+        if self.expiries[change.key].has_passed(change.when_ms):
+            raise Forbidden("this key has expired")
+        key, tenant = self._key(home, change.key), self.tenants[home]
+        if key.role != KeyRole.ADMIN:
+            raise Forbidden("this needs a key with role admin")
+        if tenant.state != TenantState.ACTIVE:
+            raise Forbidden(f"tenant {tenant.id} is suspended")
+        about_keys = isinstance(action, CreateKey | RotateKey | RevokeKey | Note)
+        if home != OPERATOR and not (about_keys and number == home):
+            raise Forbidden("this is the operator's to do")
+        return key
+
+    def _create_tenant(self, action: CreateTenant, tenant: Tenant | None, context: _Context) -> None:
+        check_tenant_id(action.id)
+        check_display(action.display, self.rules)
+        check_plan(action.plan, self.rules)
+        check_weight(action.weight)
+        check_quotas(action.quotas)
+        if action.id in self._by_id:
+            raise Conflict(f"tenant {action.id} exists already")
+        if len(self.tenants) >= TENANTS_MAX:
+            raise Conflict(f"there are {TENANTS_MAX} tenants already: delete one that is not used")
+        keys: tuple[ApiKey, ...] = ()
+        if action.key is not None:
+            self._check_new(action.key)
+            keys = (action.key,)
+        number, now = self.next_number, context.change.when_ms
+        new = Tenant(
+            number, action.id, action.display, TenantState.ACTIVE, action.plan, action.weight, action.quotas, keys,
+            now, now, context.version if self._level < REVOKING else 1,
+        )  # fmt: skip
+        self.next_number += 1
+        self.audit.counted[number] = 0
+        self._put(new)
+        self._record(context, number, f"tenant {action.id}", {}, view_of(new))
+
+    def _set_tenant(self, action: SetTenant, tenant: Tenant | None, context: _Context) -> None:
+        assert tenant is not None
+        unknown = action.quotas.keys() - set(tenant.quotas.__struct_fields__)
+        if unknown:
+            raise InvalidArgument(f"there is no quota {min(unknown)[:ID_SHOWN]}")
+        after = replace(
+            tenant,
+            display=tenant.display if action.display is None else action.display,
+            plan=tenant.plan if action.plan is None else action.plan,
+            weight=tenant.weight if action.weight is None else action.weight,
+            quotas=replace(tenant.quotas, **action.quotas),
+        )
+        check_display(after.display, self.rules, stored=after.display == tenant.display)
+        check_plan(after.plan, self.rules, stored=after.plan == tenant.plan)
+        check_weight(after.weight)
+        check_quotas(after.quotas)
+        self._replace(tenant, after, context)
+
+    def _suspend(self, action: SuspendTenant, tenant: Tenant | None, context: _Context) -> None:
+        assert tenant is not None
+        if tenant.number == OPERATOR:
+            raise Conflict("the operator cannot be suspended: nobody could undo it")
+        self._replace(tenant, replace(tenant, state=TenantState.SUSPENDED), context)
+
+    def _resume(self, action: ResumeTenant, tenant: Tenant | None, context: _Context) -> None:
+        assert tenant is not None
+        self._replace(tenant, replace(tenant, state=TenantState.ACTIVE), context)
+
+    def _delete(self, action: DeleteTenant, tenant: Tenant | None, context: _Context) -> None:
+        assert tenant is not None
+        if tenant.state != TenantState.SUSPENDED:
+            raise Conflict(f"tenant {tenant.id} is {tenant.state}: suspend it first")
+        self._forget(tenant)
+        for key in tenant.keys:
+            self.expiries.pop(key.id, None)
+        del self.audit.counted[tenant.number]
+        self._record(context, tenant.number, f"tenant {tenant.id}", view_of(tenant), {})
+
+    def _create_key(self, action: CreateKey, tenant: Tenant | None, context: _Context) -> None:
+        assert tenant is not None
+        key, now_ms = action.key, context.change.when_ms
+        expires_in_ms = None
+        if isinstance(action, CreateExpiringKey):
+            key, expires_in_ms = replace(key, created_ms=now_ms), action.expires_in_ms
+        check_key_durations(expires_in_ms)
+        self._check_new(key)
+        self._check_prefix(context.key, key.prefix)
+        dropped = self._find_room(tenant, now_ms)
+        if tenant.number == OPERATOR and (key.role == KeyRole.LOCKS or key.prefix):
+            raise InvalidArgument("the operator's keys take no locks: their role is admin or read, without a prefix")
+        expiry = KeyExpiry(requested_end_ms(expires_in_ms, now_ms, self._lifetime_limit_ms(tenant, context)))
+        self._set_keys(tenant, (*tenant.keys, key), {key.id: expiry}, context)
+        self._drop_keys(dropped, context)
+        self._record(context, tenant.number, f"key {key.id}", {}, self._view_of_key(key))
+
+    def _rotate_key(self, action: RotateKey, tenant: Tenant | None, context: _Context) -> None:
+        assert tenant is not None
+        old, now_ms = self._key(tenant.number, action.old), context.change.when_ms
+        new = replace(old, id=action.id, salt=action.salt, digest=action.digest, created_ms=now_ms)
+        overlap_ms, expires_in_ms = 0, None
+        if isinstance(action, RotateKeyWithExpiry):
+            overlap_ms, expires_in_ms = action.overlap_ms, action.expires_in_ms
+        check_key_durations(expires_in_ms, overlap_ms)
+        self._check_new(new, stored=True)
+        self._check_prefix(context.key, old.prefix)
+        limit_ms = self._lifetime_limit_ms(tenant, context)
+        if expires_in_ms is None:
+            end_ms = self.expiries.inherited_end_ms(old, now_ms, limit_ms)
+        else:
+            end_ms = requested_end_ms(expires_in_ms, now_ms, limit_ms)
+        before = self._view_of_key(old)
+        overlap = self.expiries.after_overlap(old, overlap_ms, now_ms)
+        if overlap is None:
+            keys = tuple(new if key.id == old.id else key for key in tenant.keys)
+            self._set_keys(tenant, keys, {new.id: KeyExpiry(end_ms)}, context)
+        else:
+            dropped = self._find_room(tenant, now_ms)
+            expiries = {old.id: overlap, new.id: KeyExpiry(end_ms, origin=overlap.origin or old.id)}
+            self._set_keys(tenant, (*tenant.keys, new), expiries, context)
+            self._drop_keys(dropped, context)
+        after = self._view_of_key(new)
+        if (old_expires_ms := self.expiries[old.id].expires_ms) is not None:
+            after["old_key_expires_ms"] = old_expires_ms
+        self._record(context, tenant.number, f"key {old.id}", before, after)
+
+    def _revoke_key(self, action: RevokeKey, tenant: Tenant | None, context: _Context) -> None:
+        assert tenant is not None
+        old = self._key(tenant.number, action.key)
+        self._check_prefix(context.key, old.prefix)
+        before = self._view_of_key(old)
+        self._drop_keys([old.id], context)
+        self._record(context, tenant.number, f"key {old.id}", before, {})
+
+    def _note(self, action: Note, tenant: Tenant | None, context: _Context) -> None:
+        after: View = {"outcome": action.outcome} if action.outcome else {}
+        before: View = {**action.before}
+        self._record(context, action.tenant, action.target, before, {**action.detail, **after}, action.action)
+
+    # Helpers.
+
+    def _check_new(self, key: ApiKey, *, stored: bool = False) -> None:
+        check_key(key, self.rules, stored=stored)
+        if key.id in self._by_key:
+            raise Conflict("this key id is taken: make another key")
+
+    def _set_keys(
+        self, tenant: Tenant, keys: tuple[ApiKey, ...], changed: dict[str, KeyExpiry], context: _Context
+    ) -> None:
+        """Replace a tenant's keys and some of their expiries, unless that would lock the operator out."""
+        expiries = {key.id: changed.get(key.id, self.expiries[key.id]) for key in keys}
+        if tenant.number == OPERATOR:
+            _check_operator_access([expiries[key.id] for key in keys if key.role == KeyRole.ADMIN])
+        for key in tenant.keys:
+            self.expiries.pop(key.id, None)
+        self.expiries.update((key, expiry) for key, expiry in expiries.items() if expiry != NO_EXPIRY)
+        self._put(self._touched(replace(tenant, keys=keys), context))
+
+    def _drop_keys(self, ids: list[str], context: _Context) -> None:
+        """Remove keys that belong to one tenant."""
+        if ids:
+            owner = self.tenants[self._by_key[ids[0]]]
+            self._set_keys(owner, tuple(key for key in owner.keys if key.id not in ids), {}, context)
+
+    def _view_of_key(self, key: ApiKey) -> View:
+        expires_ms = self.expiries[key.id].expires_ms
+        return view_of_key(key) if expires_ms is None else {**view_of_key(key), "expires_ms": expires_ms}
+
+    def _lifetime_limit_ms(self, tenant: Tenant, context: _Context) -> int | None:
+        """Return the latest expiry that the actor may give a key, so that it cannot prolong its own access.
+
+        An overlap does not lower the limit: a key must be able to repeat its own rotation after a lost response.
+        """
+        return self.expiries[context.change.key].lifetime_end_ms if context.home == tenant.number else None
+
+    def _find_room(self, tenant: Tenant, now_ms: int) -> list[str]:
+        """Return the expired keys to drop when the tenant gets another key, or raise if valid keys leave no room.
+
+        Replaced keys always go. Others go only at a limit, because their owner may yet want to rotate them.
+        """
+        own, expiries = [key.id for key in tenant.keys], self.expiries
+        if replaced := [key for key in own if expiries[key].is_replaced and expiries[key].has_passed(now_ms)]:
+            return replaced
+        try:
+            self._check_room(tenant)
+        except Conflict:
+            expired = expiries.longest_expired(own, now_ms)
+            if expired is None and len(own) < KEYS_PER_TENANT_MAX:
+                counted = (key for key in expiries if len(self.tenants[self._by_key[key]].keys) > 1)
+                expired = expiries.longest_expired(counted, now_ms)
+            if expired is None:
+                raise
+            return [expired]
+        return []
+
+    def _check_room(self, tenant: Tenant) -> None:
+        if len(tenant.keys) >= KEYS_PER_TENANT_MAX:
+            raise Conflict(f"tenant {tenant.id} has {KEYS_PER_TENANT_MAX} keys already: revoke one")
+        if tenant.keys and self._more_keys >= KEYS_MAX - TENANTS_MAX:
+            raise Conflict("this cluster keeps no more keys beside each tenant's first: revoke one that is not used")
+
+    def _check_prefix(self, actor: ApiKey | None, prefix: str) -> None:
+        if actor is not None and not prefix.startswith(actor.prefix):
+            raise Forbidden(f"this key manages only keys whose prefix begins with {quoted(actor.prefix)}")
+
+    def _replace(self, before: Tenant, after: Tenant, context: _Context) -> None:
+        if after != before:
+            self._put(self._touched(after, context))
+        was, is_ = view_of(before), view_of(after)
+        changed = [name for name in was if was[name] != is_[name]]
+        target = f"tenant {before.id}"
+        self._record(
+            context, before.number, target, {name: was[name] for name in changed}, {name: is_[name] for name in changed}
+        )
+
+    def _touched(self, tenant: Tenant, context: _Context) -> Tenant:
+        version = context.version if self._level < REVOKING else tenant.version + 1
+        return replace(tenant, version=version, changed_ms=context.change.when_ms)
+
+    def _put(self, tenant: Tenant) -> None:
+        before = self.tenants.get(tenant.number)
+        if before is not None:
+            self._forget(before)
+        self._touched_any = True
+        self.tenants[tenant.number] = tenant
+        self._by_id[tenant.id] = tenant.number
+        self._more_keys += max(len(tenant.keys) - 1, 0)
+        for key in tenant.keys:
+            self._by_key[key.id] = tenant.number
+
+    def _forget(self, tenant: Tenant) -> None:
+        self._touched_any = True
+        del self.tenants[tenant.number], self._by_id[tenant.id]
+        self._more_keys -= max(len(tenant.keys) - 1, 0)
+        for key in tenant.keys:
+            del self._by_key[key.id]
+
+    def _key(self, number: int, key: str) -> ApiKey:
+        return next(known for known in self.tenants[number].keys if known.id == key)
+
+    def _record(self, context: _Context, tenant: int, target: str, before: View, after: View, action: str = "") -> None:
+        change = context.change
+        self.audit.append(
+            AuditRecord(
+                0,
+                change.when_ms,
+                context.home,
+                context.home_id,
+                change.key,
+                "" if context.key is None else context.key.name,
+                change.address,
+                action or str(type(change.action).__struct_config__.tag).partition(":")[0],
+                tenant,
+                target,
+                before,
+                after,
+            )
+        )
+
+    # Snapshots.
+
+    def rows(self) -> Iterator[tuple[Any, ...]]:
+        """Return the current state as lazily built snapshot rows. Each row is a tag followed by its fields."""
+        head = (0, self.next_number, self.audit.seq)
+        tenants, tail, answers = list(self.tenants.values()), list(self.audit.tail), self._answers.copy()
+        if self._level < REVOKING:
+            return chain(
+                [head],
+                ((1, tenant) for tenant in tenants),
+                ((2, kept.record) for kept in tail),
+                ((3, number, answer) for number, (_, answer) in answers.items()),
+            )
+        counted = self.audit.counted.copy()
+        return chain(
+            [head],
+            ((1, tenant, counted[tenant.number]) for tenant in tenants),
+            ((2, kept.record, kept.number) for kept in tail),
+            ((3, number, answer, actor) for number, (actor, answer) in answers.items()),
+            ((4, key, expiry) for key, expiry in self.expiries.copy().items()),
+        )
+
+    @classmethod
+    def of(cls, rows: Iterable[bytes], level: int, python: str | None = None) -> Tenancy:
+        """Rebuild the state from the individually encoded results of :meth:`rows`. Raise ``ValueError`` if they are
+        malformed."""
+        tenants: list[_TenantRow] = []
+        records: list[_AuditRow] = []
+        answers: list[_AnswerRow] = []
+        expiries = KeyExpiries()
+        head: _NextRow | None = None
+        for chunk in rows:
+            row = _decode_row(chunk)
+            if isinstance(row, _NextRow):
+                head = row
+            elif isinstance(row, _TenantRow):
+                tenants.append(row)
+            elif isinstance(row, _AuditRow):
+                records.append(row)
+            elif isinstance(row, _ExpiryRow):
+                expiries[row.key] = row.expiry
+            else:
+                answers.append(row)
+        if head is None:
+            raise ValueError("the row with the tenant and audit counters is missing")
+        found = cls([row.tenant for row in tenants], level, python)
+        if not expiries.keys() <= found._by_key.keys():
+            raise ValueError("an expiry belongs to no API key")
+        found.next_number, found.expiries = head.next_number, expiries
+        kept = [Kept(row.record, row.number or row.record.seq) for row in records]
+        found.audit = Audit(level, head.audit_seq, kept, {row.tenant.number: row.counted for row in tenants})
+        for answer in answers:
+            found._remember(answer.id, answer.actor, answer.answer)
+        return found
+
+
+def _check_operator_access(admin_keys: list[KeyExpiry]) -> None:
+    if not admin_keys:
+        raise Conflict("this is the operator's last admin key: create another first, or nobody rules any more")
+    if all(each.expires_ms is not None for each in admin_keys):
+        raise Conflict("the operator must keep one admin key that never expires: create another first")
+
+
+def _retention_of_answers() -> Retention[bytes]:
+    return Retention(CHANGES_REMEMBERED_MAX, CHANGES_REMEMBERED_ALL_MAX)
+
+
+def _key_made(action: Action) -> str:
+    match action:
+        case CreateKey() | CreateTenant() if action.key is not None:
+            return action.key.id
+        case RotateKey() | CreateJoinToken():
+            return action.id
+    return ""

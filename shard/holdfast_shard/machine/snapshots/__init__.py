@@ -1,0 +1,1 @@
+"""The lock machine's snapshot format, with its writer and reader."""

@@ -1,0 +1,361 @@
+"""Reads a snapshot of the lock table. Counts, indexes and timers are rebuilt from the rows."""
+
+from __future__ import annotations
+
+from collections import OrderedDict, defaultdict, deque
+from collections.abc import Callable, Generator, Iterable, Iterator
+from itertools import chain
+from operator import attrgetter
+from typing import Final
+
+import msgspec
+
+from holdfast.protocol.frames import SDK_HELD, UNREADABLE, decoder
+from holdfast_shard.machine.move_records import MoveState
+from holdfast_shard.machine.table.account import EndedHold
+from holdfast_shard.machine.table.lock_table import LockTable
+from holdfast_shard.machine.table.request_ids import PastRequest
+from holdfast_shard.machine.table.rows import (
+    CACHE,
+    EXCLUSIVE,
+    KEY_OWNER,
+    KEY_SHIFT,
+    POOLS,
+    TOLD,
+    Client,
+    DelegatedHold,
+    Hold,
+    Lease,
+    Lock,
+    LockDelay,
+    Mark,
+    Revocation,
+    Session,
+    Waiter,
+    token_of,
+)
+
+from .format import (
+    CLIENTS,
+    GLOBALS,
+    HISTORY,
+    LOCKS,
+    MOVES,
+    REQUEST_IDS,
+    SESSIONS,
+    UNFREED,
+    VERSION,
+    VERSION_OF_LEVEL_1,
+    ClientRow,
+    GlobalsRow,
+    Head,
+    HistoryRow,
+    HoldRow,
+    LeaseRow,
+    LockRow,
+    SessionRow,
+    TenantRow,
+    UnfreedRow,
+    WaiterRow,
+    check_level,
+    check_version,
+)
+
+ORDERS_PER_RUN: Final = 1024
+"""The number of consecutive arrival numbers that are sorted in one step."""
+
+_decode_piece = decoder(tuple[int, int, msgspec.Raw])
+_decode_fields = decoder(list[msgspec.Raw])
+_decode_globals = decoder(GlobalsRow)
+_decode_clients = decoder(list[ClientRow])
+_decode_sessions = decoder(list[SessionRow])
+_decode_locks = decoder(list[LockRow])
+_decode_unfreed = decoder(list[tuple[int, UnfreedRow]])
+_decode_history = decoder(list[HistoryRow])
+_decode_moves = decoder(MoveState)
+_decode_request_ids = decoder(list[PastRequest])
+
+
+def read(
+    chunks: Iterable[bytes], adopt: Callable[[LockTable, Head], None], discard: Callable[[LockTable], None]
+) -> Iterator[None]:
+    """Read a snapshot, yielding after each chunk and row. Then pass its lock table and header to ``adopt``.
+
+    If reading fails or is abandoned, pass the incomplete table to ``discard`` instead.
+    Raise :class:`NewerRelease` if a newer release wrote the snapshot, and ``ValueError`` if it is malformed.
+    """
+    try:
+        lock_table, head = yield from _Import().run(chunks, discard)
+    except (*UNREADABLE, LookupError) as error:
+        raise ValueError(f"the data is not a valid snapshot of a lock machine: {error!r}") from error
+    adopt(lock_table, head)
+
+
+class _Import:
+    """The reader of one snapshot. It buffers all rows first, because a lock can arrive before the clients it refers
+    to."""
+
+    def __init__(self) -> None:
+        self._lock_table = LockTable()
+        self._locks: deque[tuple[int, msgspec.Raw]] = deque()
+        """The slot and the undecoded rows of each chunk of locks. Decoded rows would take ten times the memory. Freeing
+        them would also hide the table's growth from the garbage collector, which would then scan all of it at once."""
+        self._clients: list[ClientRow] = []
+        self._sessions: list[SessionRow] = []
+        self._history: dict[int, list[EndedHold]] = {}
+        self._request_ids: dict[int, list[PastRequest]] = {}
+        self._moves = MoveState()
+        self._unfreed: dict[int, UnfreedRow] = {}
+        """The items still to be freed, by their position in the freeing order."""
+        self._unfreed_keys: set[tuple[int, int, int, int]] = set()
+        """The (tenant, client, token, seq) of the items still to be freed. Items whose deadline has passed but has not
+        been processed yet are not included."""
+        self._callers: dict[str, str] = {}
+        """One string object for each caller, which all its rows share."""
+        self._delegated: list[DelegatedHold] = []
+        self._ordered: defaultdict[int, list[Hold | Waiter | Mark]] = defaultdict(list)
+        """The tree locks and free offers, which must be added to their indexes in arrival order. They are divided into
+        runs, because sorting all of them at once would pause the node."""
+
+    def run(
+        self, chunks: Iterable[bytes], discard: Callable[[LockTable], None]
+    ) -> Generator[None, None, tuple[LockTable, Head]]:
+        try:
+            return (yield from self._build(chunks))
+        except BaseException:  # This includes the GeneratorExit of an abandoned load.
+            discard(self._lock_table)
+            raise
+
+    def _build(self, chunks: Iterable[bytes]) -> Generator[None, None, tuple[LockTable, Head]]:
+        found: GlobalsRow | None = None
+        for chunk in chunks:
+            kind, number, rows = _decode_piece(chunk)
+            if kind == GLOBALS:
+                check_version(_decode_fields(rows)[0], VERSION_OF_LEVEL_1, VERSION)
+                found = _decode_globals(rows)
+                check_level(found.head.level)
+            elif kind == CLIENTS:
+                self._clients += _decode_clients(rows)
+            elif kind == SESSIONS:
+                self._sessions += _decode_sessions(rows)
+            elif kind == LOCKS:
+                self._locks.append((number, rows))
+            elif kind == UNFREED:
+                self._unfreed.update(_decode_unfreed(rows))
+            elif kind == HISTORY:
+                self._history[number] = [self._ended_hold(row) for row in _decode_history(rows)]
+            elif kind == REQUEST_IDS:
+                self._request_ids[number] = _decode_request_ids(rows)
+            elif kind == MOVES:
+                self._moves = _decode_moves(rows)
+            else:
+                raise ValueError(f"the snapshot has a chunk of unknown kind {kind}")
+            yield
+        if found is None:
+            raise ValueError("the snapshot is incomplete: its header chunk is missing")
+        self._globals(found)
+        unfreed = found.unfreed + [self._unfreed[at] for at in sorted(self._unfreed)]
+        self._unfreed_keys = {(row.tenant, row.client, row.token, row.seq) for row in unfreed}
+        for client in self._clients:
+            self._client(client)
+            yield
+        for session in self._sessions:
+            self._session(session)
+            yield
+        yield from self._fill_slots()
+        for row in unfreed:
+            self._lock_table.over(self._find_unfreed(row))
+            yield
+        yield from self._fill_indexes()
+        for tenant in found.tenants:
+            self._account(tenant)
+            yield
+        for number, records in self._request_ids.items():
+            for past in records:
+                self._lock_table.tenants[number].request_ids.add(past)
+            yield
+        return self._lock_table, found.head
+
+    def _shared(self, caller: str) -> str:
+        return self._callers.setdefault(caller, caller)
+
+    def _ended_hold(self, row: HistoryRow) -> EndedHold:
+        row.caller = self._shared(row.caller)
+        return msgspec.structs.astuple(row)
+
+    def _fill_slots(self) -> Iterator[None]:
+        while self._locks:
+            slot, rows = self._locks.popleft()
+            for row in _decode_locks(rows):
+                self._lock(slot, row)
+                yield
+
+    def _fill_indexes(self) -> Iterator[None]:
+        for hold in sorted(self._delegated, key=token_of):
+            hold.lock.tenant.delegated[hold] = None
+        runs = (sorted(self._ordered.pop(run), key=attrgetter("order")) for run in sorted(self._ordered))
+        for item in chain.from_iterable(runs):
+            if isinstance(item, Mark):
+                self._lock_table.enlist(item, item.order)
+            else:
+                item.lock.tenant.tree.add(item.lock.name, item.order, item.mode == EXCLUSIVE, isinstance(item, Waiter))
+            yield
+
+    def _account(self, row: TenantRow) -> None:
+        account = self._lock_table.tenant(row.quota_share.tenant).account
+        if row.totals is not None:
+            account.restore(row.totals, self._lock_table.clock)
+        if row.failures is not None:
+            account.restore_failures(row.failures)
+        for ended in self._history.get(row.quota_share.tenant, ()):
+            account.remember(ended)
+
+    def _globals(self, row: GlobalsRow) -> None:
+        lock_table = self._lock_table = LockTable(row.clock, row.head.level, row.head.stamp)
+        lock_table.served, lock_table.lifted_ms = row.head.served, row.head.lifted_ms
+        lock_table.restored, lock_table.moves = row.head.restored, self._moves
+        for saved in row.tenants:
+            tenant = lock_table.tenant(saved.quota_share.tenant)
+            tenant.allot(saved.quota_share)
+            tenant.last_token, tenant.last_client = saved.last_token, saved.last_client
+            tenant.last_order, tenant.forgotten_ms = saved.last_order, saved.forgotten_ms
+            if tenant.is_gone:
+                lock_table.watch_gone(tenant, saved.seen)
+        for number, tasks in row.deferred:
+            lock_table.work.deferred[lock_table.tenants[number].number] = OrderedDict(tasks)
+
+    def _client(self, row: ClientRow) -> None:
+        client = Client(row.number, self._lock_table.tenant(row.tenant), row.seen)
+        client.watermark, client.nonce, client.chosen_ms = row.watermark, row.nonce, row.chosen_ms
+        client.answers = dict(row.answers)
+        client.process, client.processes = row.process, dict(row.processes) or None
+        client.ended = {number: (when, reason, text) for number, when, reason, text in row.ended}
+        self._lock_table.put_client(client)
+
+    def _session(self, row: SessionRow) -> None:
+        client = self._client_of(row.tenant, row.client)
+        lease = Session(client, row.number, row.session, row.ttl, row.deadline)
+        lease.change, lease.dead, lease.revoked, lease.text = row.change, row.dead, row.revoked, row.text
+        lease.metadata, lease.lost = row.metadata, row.lost
+        lease.forgotten, lease.incarnation = row.forgotten, row.incarnation
+        lease.notes, lease.is_announced, lease.process = row.notes, row.is_announced, row.process
+        client.leases[lease.number] = lease
+        if not lease.dead:
+            self._lock_table.put_session(lease)
+
+    def _client_of(self, tenant: int, number: int) -> Client:
+        if number == KEY_OWNER:
+            return self._lock_table.tenants[tenant].key_owner()
+        client = self._lock_table.client(tenant, number)
+        if client is None:
+            raise ValueError(f"the snapshot refers to client {number} of tenant {tenant}, but has no row for it")
+        return client
+
+    def _lease(self, tenant: int, row: LeaseRow) -> Lease:
+        client = self._client_of(tenant, row.client)
+        if row.plain is None:
+            return client.leases[row.number]
+        deadline, change, dead = row.plain
+        lease = client.leases[row.number] = Lease(client, row.number, deadline)
+        lease.change, lease.dead = change, dead
+        if not dead:
+            client.tenant.timers.add(lease, deadline)
+        return lease
+
+    def _lock(self, slot: int, row: LockRow) -> None:
+        lock_table = self._lock_table
+        tenant = lock_table.tenant(row.tenant)
+        lock = lock_table.pool(tenant, row.name) if slot == POOLS else lock_table.row(tenant, slot, row.name)
+        for saved in row.marks:
+            mark = Mark(lock, saved.kind, saved.value, saved.until)
+            mark.order = saved.order
+            lock_table.add_mark(mark)
+            if mark.order:
+                self._ordered[mark.order // ORDERS_PER_RUN].append(mark)
+        if row.capacity:
+            lock.as_semaphore().capacity = row.capacity
+        if row.closed_until:
+            lock.delay = LockDelay(row.closed_until, row.is_closed or row.closed_until > lock_table.clock)
+        if lock.is_closed:
+            tenant.timers.add(lock, lock.closed_until)
+        for hold in row.holders:
+            self._hold(lock, hold)
+        if row.queue:
+            lock.queue = OrderedDict()
+            tenant.awaited[lock] = None
+        for waiter in row.queue:
+            self._waiter(lock, waiter)
+
+    def _hold(self, lock: Lock, row: HoldRow) -> None:
+        lease = self._lease(lock.tenant.number, row.lease)
+        hold: Hold
+        if row.last_token:
+            hold = DelegatedHold(lock, lease, row.seq, row.token, row.last_token, row.since)
+            hold.answer_until = row.answer_until
+            if hold.answer_until:
+                lease.client.note_recall(lease.number)
+            else:
+                self._delegated.append(hold)
+        else:
+            hold = Hold(lock, lease, row.seq, row.token, row.mode, row.permits, row.since)
+        hold.asked, hold.count, hold.metadata = row.asked, row.count, row.metadata
+        hold.lock_delay, hold.why, hold.request = row.lock_delay, row.why, row.request
+        hold.kept, hold.caller, hold.order = row.kept, self._shared(row.caller), row.order
+        if hold.order:
+            self._ordered[hold.order // ORDERS_PER_RUN].append(hold)
+        if hold.mode != CACHE:
+            hold.counted = row.counted
+            lock.tenant.account.holding += 1
+        hold.flags = (SDK_HELD if row.sdk_held else 0) | (TOLD if row.told else 0) | row.key_type << KEY_SHIFT
+        if row.origin is not None and isinstance(lease, Session):
+            self._lock_table.note_origin(lease, hold, row.origin)
+        lock.add(hold)
+        lock.note_request(hold)
+        lease.attach(hold)
+        if row.revocation is not None:
+            hold.revocation = Revocation(*row.revocation)
+            is_unfreed = (lock.tenant.number, lease.client.number, hold.token, 0) in self._unfreed_keys
+            if not is_unfreed and not hold.key_type:
+                lock.tenant.timers.add(hold, hold.revocation.until)
+        if hold.uses_quota:
+            lock.tenant.held += 1
+        elif isinstance(lease, Session):
+            lease.uncounted_holds += 1
+
+    def _waiter(self, lock: Lock, row: WaiterRow) -> None:
+        lease = self._lease(lock.tenant.number, row.lease)
+        waiter = Waiter(lock, lease, row.seq, row.asked, row.until)
+        waiter.mode, waiter.permits, waiter.capacity = row.mode, row.permits, row.capacity
+        waiter.metadata, waiter.lock_delay = row.metadata, row.lock_delay
+        waiter.steals, waiter.patient, waiter.request = row.steals, row.patient, row.request
+        waiter.sdk_held, waiter.caller, waiter.order = row.sdk_held, self._shared(row.caller), row.order
+        if waiter.order and lock.slot != POOLS:
+            self._ordered[waiter.order // ORDERS_PER_RUN].append(waiter)
+        if not self._lock_table.is_void(waiter):
+            # Skip ended waiters, so that they do not replace a newer copy of the request that is ahead in the queue.
+            lock.note_request(waiter)
+        assert lock.queue is not None
+        lock.queue[(lease.client.number, waiter.seq)] = waiter
+        lease.attach(waiter)
+        if (lock.tenant.number, lease.client.number, 0, waiter.seq) not in self._unfreed_keys:
+            lock.tenant.timers.add(waiter, waiter.until)
+        if waiter.uses_quota:
+            lock.tenant.waiters += 1
+        elif isinstance(lease, Session):
+            lease.uncounted_waiters += 1
+
+    def _find_unfreed(self, row: UnfreedRow) -> Lease | Hold | Waiter:
+        client = self._client_of(row.tenant, row.client)
+        if row.slot == POOLS:
+            return client.leases[row.lease].waiters()[0]
+        if not row.name:
+            return client.leases[row.lease]
+        lock = self._lock_table.tables[row.slot][client.tenant.number][row.name]
+        found: Hold | Waiter | None = None
+        if row.token:
+            found = lock.hold_of(row.token)
+        elif lock.queue is not None:
+            found = lock.queue.get((row.client, row.seq))
+        if found is None:
+            raise ValueError(f"the snapshot refers to a hold or waiter that it does not contain: {row}")
+        return found

@@ -1,0 +1,392 @@
+"""Writes a snapshot of the lock table while entries are applied.
+
+A row that is about to change is encoded first (see ``SnapshotObserver``), so the snapshot shows the state at a single
+log index.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Iterator, Sequence
+from itertools import chain
+from operator import attrgetter
+from typing import Any, Final
+
+import msgspec
+from msgspec.structs import replace
+
+from holdfast.protocol.frames import SDK_HELD, encode
+from holdfast.protocol.levels import COORDINATING, HARDENED, REVOKING
+from holdfast_shard.machine.move_records import MoveState
+from holdfast_shard.machine.records import NEVER_RESTORED
+from holdfast_shard.machine.table.client_table import bucket_of
+from holdfast_shard.machine.table.lock_table import LockTable
+from holdfast_shard.machine.table.request_ids import PastRequest
+from holdfast_shard.machine.table.rows import (
+    POOLS,
+    TOLD,
+    Answer,
+    Client,
+    DelegatedHold,
+    Hold,
+    Lease,
+    Lock,
+    Session,
+    Waiter,
+)
+
+from .format import (
+    CLIENTS,
+    GLOBALS,
+    HISTORY,
+    LOCKS,
+    MOVES,
+    REQUEST_IDS,
+    SESSIONS,
+    UNFREED,
+    Row,
+    UnfreedRow,
+)
+
+CHUNK_BYTES: Final = 1 << 20
+"""The size at which a chunk is closed. The largest possible row (10,000 holders and 10,000 waiters) can take a chunk 30
+MiB over this size."""
+CHUNK_ROWS = 2000  # not Final, so that tests can lower it
+"""A chunk is closed once this many rows, holds, waiters and responses have been examined for it."""
+
+_Fields = tuple[Any, ...]
+"""The fields of a row as a plain tuple, which has the same encoding as the row's struct."""
+
+_number_of = attrgetter("number")
+
+
+class _Chunks:
+    """An encoder that groups rows into chunks. All rows in a chunk have the same kind and number."""
+
+    def __init__(self) -> None:
+        self.ready: deque[bytes] = deque()
+        self._piece = (GLOBALS, 0)
+        self._rows: list[msgspec.Raw] = []
+        self._size = self._count = 0
+
+    def add(self, kind: int, number: int, row: Row | _Fields | None, count: int = 1) -> None:
+        """Add a row that took ``count`` units of work. ``row`` is None if that work found nothing to write."""
+        if self._piece != (kind, number):
+            self.cut()
+            self._piece = (kind, number)
+        if row is not None:
+            encoded = encode(row)
+            self._rows.append(msgspec.Raw(encoded))
+            self._size += len(encoded)
+        self._count += count
+        if self._size >= CHUNK_BYTES or self._count >= CHUNK_ROWS:
+            # Close the chunk even if it is empty, because the node serves requests only between chunks.
+            self._finish()
+
+    def cut(self) -> None:
+        if self._rows:
+            self._finish()
+
+    def take(self) -> Iterator[bytes]:
+        while self.ready:
+            yield self.ready.popleft()
+
+    def _finish(self) -> None:
+        self.ready.append(encode((*self._piece, self._rows)))
+        self._rows, self._size, self._count = [], 0, 0
+
+
+class Export:
+    """A snapshot in progress, which yields its chunks when iterated. It is the table's snapshot observer until it ends.
+
+    When a slot, bucket or client is first written or changed, the references to its rows are copied. Each row is
+    removed from that copy when it is encoded, so rows added later are omitted and no row is written twice.
+    """
+
+    def __init__(self, lock_table: LockTable, head: _Fields) -> None:
+        """Start a snapshot. ``head`` contains the fields of a :class:`Head`."""
+        self._lock_table = lock_table
+        self._level = lock_table.level
+        """The level when the snapshot started. The table may be upgraded while the snapshot is written."""
+        self._buckets: list[dict[tuple[int, int], Client] | None] = [None if b else {} for b in lock_table.clients]
+        self._slots: list[dict[int, dict[str, Lock]] | None] = [None if table else {} for table in lock_table.tables]
+        """The rows of each slot that have not been written yet, or None if the slot's row references have not been
+        copied yet. ``_buckets`` works the same way."""
+        self._leases: dict[Client, dict[int, Lease]] = {}
+        """The leases of each client whose row has been written. They may include sessions that still have to be
+        written."""
+        self._unfreed: list[Lease | Hold | Waiter] = []
+        self._were_there: set[Lease | Hold | Waiter] = set()
+        """The items that changed while ``_unfreed`` was being written, and so may have been freed since the snapshot
+        started."""
+        self._chunks = _Chunks()
+        row: _Fields = (head, lock_table.clock, _tenant_rows(lock_table))
+        if self._level >= HARDENED:
+            self._unfreed = _unfreed(lock_table)
+            row = (*row, [], _deferred_rows(lock_table))
+        else:
+            row = (*row, _unfreed_rows(lock_table))
+        self._chunks.ready.append(encode((GLOBALS, 0, row)))
+        self._chunks.ready.extend(encode((MOVES, 0, state)) for state in _move_rows(lock_table))
+        self._history = _history_rows(lock_table)
+        self._request_ids = _request_id_rows(lock_table)
+        lock_table.snapshot_observer = self
+
+    # The SnapshotObserver methods. Each writes a row unless it has already been written.
+
+    def client(self, client: Client) -> None:
+        number = bucket_of(client.tenant.number, client.number)
+        if self._bucket(number).pop((client.tenant.number, client.number), None) is not None:
+            row = _client_row(client, list(client.answers.items()))
+            weight = 1 + len(client.answers) + len(client.ended) + len(client.processes or ())
+            self._chunks.add(CLIENTS, number, row, weight)
+            if client.leases:
+                self._leases[client] = client.leases.copy()
+
+    def session(self, session: Session) -> None:
+        client = session.client
+        leases = self._leases.get(client)
+        if leases is not None and leases.get(session.number) is session:
+            del leases[session.number]
+            number = bucket_of(client.tenant.number, client.number)
+            self._chunks.add(SESSIONS, number, _session_row(session, self._level), 1 + len(session.lost))
+            if self._unfreed:
+                self._were_there.add(session)
+
+    def lock(self, tenant: int, slot: int, name: str) -> None:
+        names = self._slot(slot).get(tenant)
+        if names is not None and name in names:
+            self._write_lock(slot, names.pop(name))
+
+    def _write_lock(self, slot: int, lock: Lock) -> None:
+        self._chunks.add(LOCKS, slot, _lock_row(lock, self._level), 1 + lock.crowd)
+        if self._unfreed:
+            items: list[Hold | Waiter] = [*lock.holders, *(lock.queue or {}).values()]
+            self._were_there.update(items, [item.lease for item in items if not item.lease.session])
+
+    def _bucket(self, number: int) -> dict[tuple[int, int], Client]:
+        rows = self._buckets[number]
+        if rows is None:
+            rows = self._buckets[number] = self._lock_table.clients[number].copy()
+        return rows
+
+    def _slot(self, slot: int) -> dict[int, dict[str, Lock]]:
+        rows = self._slots[slot]
+        if rows is None:
+            table = self._lock_table.tables[slot]
+            rows = self._slots[slot] = {tenant: names.copy() for tenant, names in table.items()}
+        return rows
+
+    def __iter__(self) -> Iterator[bytes]:
+        chunks = self._chunks
+        try:
+            yield from chunks.take()
+            for _ in chain(self._write_unfreed(), self._write_clients(), self._write_locks()):
+                if chunks.ready:
+                    yield from chunks.take()
+            chunks.cut()
+            yield from chunks.take()
+            for tenant, ended in self._history:
+                yield encode((HISTORY, tenant, ended))
+            for tenant, records in self._request_ids:
+                yield encode((REQUEST_IDS, tenant, records))
+        finally:
+            if self._lock_table.snapshot_observer is self:
+                self._lock_table.snapshot_observer = None
+
+    # These generators yield at least whenever a chunk is ready, so that entries can be applied in between.
+
+    def _write_unfreed(self) -> Iterator[None]:
+        """Write the ended items that are still to be freed. They must come first, because once any other row has been
+        written, the snapshot is no longer notified of every change."""
+        for at, item in enumerate(self._unfreed):
+            was_there = item in self._were_there or _is_there(self._lock_table, item)
+            self._chunks.add(UNFREED, 0, (at, _unfreed_row(item)) if was_there else None)
+            yield
+        self._unfreed, self._were_there = [], set()
+
+    def _write_clients(self) -> Iterator[None]:
+        for number in range(len(self._buckets)):
+            for client in list(self._bucket(number).values()):
+                self.client(client)
+                yield
+            # This includes the sessions of clients in other buckets that were written early.
+            while self._leases:
+                for client in list(self._leases):
+                    for lease in list(self._leases[client].values()):
+                        if isinstance(lease, Session):
+                            self.session(lease)
+                        else:
+                            self._chunks.add(SESSIONS, number, None)
+                        yield
+                    del self._leases[client]
+
+    def _write_locks(self) -> Iterator[None]:
+        for slot in range(len(self._slots)):
+            for names in self._slot(slot).values():
+                for name in list(names):
+                    if name in names:
+                        self._write_lock(slot, names.pop(name))
+                    if self._chunks.ready:
+                        yield
+            self._slots[slot] = {}
+
+
+def _tenant_rows(lock_table: LockTable) -> list[_Fields]:
+    rows: list[_Fields] = []
+    for _, tenant in sorted(lock_table.tenants.items()):
+        row: _Fields = (tenant.quota_share, tenant.last_token, tenant.last_client, tenant.seen)
+        if lock_table.level >= COORDINATING:
+            row = (*row, tenant.last_order, tenant.account.totals(lock_table.clock))
+        if lock_table.level >= HARDENED:
+            row = (*row, tenant.account.copy_failures())
+        if tenant.forgotten_ms:
+            row = (*row, tenant.forgotten_ms)
+        rows.append(row)
+    return rows
+
+
+def _history_rows(lock_table: LockTable) -> list[tuple[int, Sequence[_Fields]]]:
+    """Return each tenant's history. The records are immutable, so these copied lists can be encoded later."""
+    tenants = sorted(lock_table.tenants.items())
+    rows = [(number, tenant.account.ended_holds()) for number, tenant in tenants if tenant.account.history]
+    return [(number, ended if lock_table.level >= HARDENED else [row[:-1] for row in ended]) for number, ended in rows]
+
+
+def _request_id_rows(lock_table: LockTable) -> list[tuple[int, list[PastRequest]]]:
+    rows = ((number, tenant.request_ids.records()) for number, tenant in sorted(lock_table.tenants.items()))
+    return [(number, records) for number, records in rows if records]
+
+
+def _move_rows(lock_table: LockTable) -> list[MoveState]:
+    state = lock_table.moves
+    return [] if state == MoveState() else [replace(state, old_claimers=dict(sorted(state.old_claimers.items())))]
+
+
+def _deferred_rows(lock_table: LockTable) -> list[_Fields]:
+    return [(number, list(tasks.items())) for number, tasks in lock_table.work.deferred.items()]
+
+
+def _unfreed(lock_table: LockTable) -> list[Lease | Hold | Waiter]:
+    return list(chain.from_iterable(queue for _, queue in sorted(lock_table.unfreed.items())))
+
+
+def _unfreed_rows(lock_table: LockTable) -> list[UnfreedRow]:
+    return [_unfreed_row(item) for item in _unfreed(lock_table) if _is_there(lock_table, item)]
+
+
+def _is_there(lock_table: LockTable, item: Lease | Hold | Waiter) -> bool:
+    """Return whether an ended item has not been freed yet. A freed item never reappears."""
+    if isinstance(item, Lease):
+        return item.client.leases.get(item.number) is item
+    if isinstance(item, Hold):
+        return item.lock.hold_of(item.token) is item
+    return item.lock.queue is not None and item.lock.queue.get((item.lease.client.number, item.seq)) is item
+
+
+def _unfreed_row(item: Lease | Hold | Waiter) -> UnfreedRow:
+    lease = item if isinstance(item, Lease) else item.lease
+    row = UnfreedRow(lease.client.tenant.number, lease.client.number, lease.number)
+    if not isinstance(item, Lease):
+        row.slot, row.name = item.lock.slot, item.lock.name if item.lock.slot != POOLS else ""
+        row.token, row.seq = (item.token, 0) if isinstance(item, Hold) else (0, item.seq)
+    return row
+
+
+def _client_row(client: Client, answers: list[tuple[int, Answer]]) -> _Fields:
+    ended = [(number, *entry) for number, entry in client.ended.items()]
+    row = (client.number, client.tenant.number, client.watermark, client.seen, answers, ended)
+    described = (*row, client.process, list((client.processes or {}).items()))
+    if client.nonce:
+        return (*described, client.nonce, client.chosen_ms)
+    return described if client.process or client.processes else row
+
+
+def _sessions(client: Client) -> Iterator[Session]:
+    return (lease for lease in client.leases.values() if isinstance(lease, Session))
+
+
+def _session_row(lease: Session, level: int) -> _Fields:
+    row = (
+        lease.client.tenant.number, lease.client.number, lease.number, lease.session, lease.ttl, lease.deadline,
+        lease.change, lease.dead, lease.revoked, lease.text, lease.metadata, lease.lost,
+    )  # fmt: skip
+    if level < HARDENED:
+        return row
+    return (*row, lease.forgotten, lease.incarnation, lease.notes, lease.is_announced, lease.process)
+
+
+def _lock_row(lock: Lock, level: int) -> _Fields:
+    """Return the fields of a :class:`LockRow`. Tuples are used because holds and waiters dominate a snapshot and have
+    fewer fields at level 1."""
+    row = (
+        lock.tenant.number,
+        lock.name,
+        lock.capacity,
+        lock.closed_until,
+        () if lock.held is None else [_hold_row(hold, level) for hold in lock.holders],
+        () if lock.queue is None else [_waiter_row(waiter, level) for waiter in lock.queue.values()],
+    )
+    marks = []
+    if lock.marks is not None:
+        for mark in lock.marks.values():
+            marks.append((mark.kind, mark.value, mark.until, mark.order))
+        marks.sort()
+    if lock.is_closed and level >= HARDENED:
+        return (*row, marks, True)
+    return (*row, marks) if marks else row
+
+
+def _lease_row(lease: Lease) -> _Fields:
+    plain = None if lease.session else (lease.deadline, lease.change, lease.dead)
+    return (lease.client.number, lease.number, plain)
+
+
+def _hold_row(hold: Hold, level: int) -> _Fields:
+    revocation = hold.revocation
+    row: _Fields = (
+        _lease_row(hold.lease), hold.seq, hold.token, hold.mode, hold.permits, hold.since, hold.asked, hold.count,
+        hold.metadata, hold.lock_delay, hold.why,
+        (revocation.reason, revocation.until, revocation.text) if revocation else None, hold.request,
+    )  # fmt: skip
+    if level < REVOKING:
+        return row
+    origin = hold.lease.origins.get(hold.token) if isinstance(hold.lease, Session) else None
+    row = (*row, bool(hold.flags & SDK_HELD), bool(hold.flags & TOLD), origin)
+    if level >= COORDINATING:
+        delegation = (hold.last_token, hold.answer_until) if isinstance(hold, DelegatedHold) else (0, 0)
+        row = (*row, *delegation, hold.kept, hold.caller, hold.order, hold.counted)
+        return (*row, hold.key_type) if hold.key_type else row
+    if isinstance(hold, DelegatedHold):
+        return (*row, hold.last_token, hold.answer_until)
+    return (*row, 0, 0, hold.kept) if hold.kept is not None else row
+
+
+def _waiter_row(waiter: Waiter, level: int) -> _Fields:
+    row = (
+        _lease_row(waiter.lease), waiter.seq, waiter.asked, waiter.until, waiter.mode, waiter.permits, waiter.capacity,
+        waiter.metadata, waiter.lock_delay, waiter.steals, waiter.patient, waiter.request,
+    )  # fmt: skip
+    if level >= COORDINATING:
+        return (*row, waiter.sdk_held, waiter.caller, waiter.order)
+    return (*row, waiter.sdk_held) if level >= REVOKING else row
+
+
+def canonical(lock_table: LockTable) -> Iterator[bytes]:
+    """Yield every encoded row, in an order that depends only on the state."""
+    yield encode([lock_table.clock, _tenant_rows(lock_table), _unfreed_rows(lock_table)])
+    if lock_table.restored != NEVER_RESTORED:
+        yield encode(lock_table.restored)
+    yield from map(encode, _deferred_rows(lock_table))
+    yield from (encode([state, lock_table.owned]) for state in _move_rows(lock_table))
+    for bucket in lock_table.clients:
+        for _, client in sorted(bucket.items()):
+            yield encode(_client_row(client, sorted(client.answers.items())))
+            for lease in sorted(_sessions(client), key=_number_of):
+                yield encode(_session_row(lease, lock_table.level))
+    for table in lock_table.tables:
+        for _, names in sorted(table.items()):
+            for _, lock in sorted(names.items()):
+                yield encode(_lock_row(lock, lock_table.level))
+    yield from map(encode, _history_rows(lock_table))
+    yield from map(encode, _request_id_rows(lock_table))

@@ -1,0 +1,1 @@
+"""The state of a lock group: its rows, and the indexes and timers over them."""

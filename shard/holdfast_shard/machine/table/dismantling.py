@@ -1,0 +1,72 @@
+"""Frees a lock table that is no longer used, in small steps and without the garbage collector.
+
+Rows refer to each other in cycles, and a node freezes them (``settle_collector``). A table that is merely dropped
+would therefore stay in memory until the node exits.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Final
+
+from holdfast_shard.machine.move_records import MoveState
+
+from .lock_table import LockTable
+from .rows import Client, Hold, Lock, Session, Tenant, Waiter
+from .sorted_keys import KeyOrder
+from .timers import NEVER
+
+TIMERS_PER_STEP: Final = 256
+
+
+def dismantle(lock_table: LockTable) -> Iterator[None]:
+    """Break all cycles among the table's rows, and yield after each piece of work. This makes the table unusable."""
+    for tenant in lock_table.tenants.values():
+        while tenant.timers.take(NEVER, TIMERS_PER_STEP):
+            yield
+        for index in (tenant.delegated, tenant.offers, tenant.pools, tenant.wanted, tenant.awaited):
+            index.clear()
+        yield
+    _clear_indexes(lock_table)
+    while lock_table.tables:
+        for names in lock_table.tables.pop().values():
+            while names:
+                _unlink(names.popitem()[1])
+                yield
+    while lock_table.clients:
+        for client in lock_table.clients.pop().values():
+            yield from _drop_leases(client)
+    while lock_table.tenants:
+        yield from _drop_key_owner(lock_table.tenants.popitem()[1])
+
+
+def _clear_indexes(lock_table: LockTable) -> None:
+    for index in (lock_table.sessions, lock_table.unfreed, lock_table.handed_over, lock_table.request_index):
+        index.clear()
+    lock_table.unshown.clear()
+    lock_table.timers.take(NEVER, NEVER)
+    lock_table.work.begin_entry(0)  # This forgets the strained tenants.
+    lock_table.name_order, lock_table.session_order, lock_table.moves = KeyOrder(), KeyOrder(), MoveState()
+
+
+def _unlink(lock: Lock) -> None:
+    items: list[Hold | Waiter] = [*lock.holders, *(lock.queue or {}).values()]
+    for item in items:
+        lease = item.lease
+        lease.only = None
+        if isinstance(lease, Session):
+            for index in (lease.held, lease.held_by_seq, lease.waiting):
+                index.clear()
+    lock.held = lock.queue = lock.requests = lock.marks = None
+
+
+def _drop_leases(client: Client) -> Iterator[None]:
+    while client.leases:
+        client.leases.popitem()
+        yield
+    yield
+
+
+def _drop_key_owner(tenant: Tenant) -> Iterator[None]:
+    yield from _drop_leases(tenant.key_owner())
+    tenant.forget_key_owner()

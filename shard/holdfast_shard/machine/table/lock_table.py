@@ -1,0 +1,629 @@
+"""The lock table: the state of a lock group, and the primitives that change it.
+
+The table is built in layers, each of which uses only those before it: ``client_table``, ``row_table``, ``lease_table``
+and this module, which adds holds and queues. ``grant`` issues the fencing tokens.
+
+Every change goes through these primitives, which keep the counts, timers, events and any snapshot in progress
+consistent. The handlers that ``dispatch`` calls decide the responses, and ``expiry`` processes deadlines. A client's
+row is kept for ten minutes after its last lease. A tenant's row is kept until the tenant is deleted and has no other
+rows.
+"""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from itertools import islice
+from typing import Final
+
+from holdfast.protocol.frames import PROCESS_MARK, SDK_HELD, EventKind, QuotaShare
+from holdfast.protocol.levels import COORDINATING, DELEGATING, HARDENED, NEWEST, REVOKING, TOKENS_PER_SECOND_BITS
+from holdfast.protocol.limits import HOLDERS_PER_LOCK_MAX, SETTLE_MS_MAX, SLOTS
+from holdfast_shard.machine.move_records import MoveState
+from holdfast_shard.machine.records import NEVER_RESTORED, Restored
+
+from . import work
+from .account import FOUND_BUSY, LEASE_ENDED, TIMEOUT, WAIT_CANCELLED, WAIT_REFUSED, Account
+from .client_table import CLIENT_BUCKETS, ClientTable, SnapshotObserver, bucket_of
+from .lease_table import CANCELLED, EXPIRED, REFUSED, RELEASED, REMEMBERED_MAX, TIMED_OUT, LeaseTable
+from .row_table import Observer, Table
+from .rows import (
+    CACHE,
+    EXCLUSIVE,
+    OF_HELD,
+    OFFER,
+    PERMITS,
+    POOLS,
+    QUEUED,
+    STOLEN,
+    Client,
+    DelegatedHold,
+    Hold,
+    Lease,
+    Lock,
+    LockDelay,
+    Revocation,
+    Session,
+    Tenant,
+    Waiter,
+)
+from .work import PASS_ON, RECALL, Span, Work, widened
+
+__all__ = [
+    "CANCELLED", "CLIENT_BUCKETS", "EXPIRED", "REFUSED", "RELEASED", "REMEMBERED_MAX", "TIMED_OUT",
+    "TOKENS_AHEAD_PER_MS", "ClientTable", "Keeper", "LockTable", "Observer", "Table", "bucket_of",
+]  # fmt: skip
+
+Keeper = SnapshotObserver
+"""The name of ``SnapshotObserver`` in earlier releases."""
+
+TOKENS_AHEAD_PER_MS: Final = 1 << TOKENS_PER_SECOND_BITS >> 11
+"""The maximum number of a tenant's fencing tokens that delegated holds may reserve per millisecond. This is half of the
+tokens that are available per millisecond."""
+
+
+class LockTable(LeaseTable):
+    def __init__(self, clock: int = 0, level: int = NEWEST, stamp: int = 0) -> None:
+        super().__init__(clock, level, stamp)
+        self.handed_over: dict[tuple[int, int, int], Hold] = {}
+        """The holds that were handed over to sessions, by the (tenant, client, seq) of the original acquire. This is
+        the inverse of ``Session.origins``."""
+        self.work = Work()
+        self.restored: Restored = NEVER_RESTORED
+        self.owned = bytes(SLOTS)
+        """One byte for each slot, which is 1 if this group owns the slot."""
+        self.moves = MoveState()
+        self.caller = ""
+        """The caller of the operation that is being applied."""
+        # The next three collections are empty between entries. Their work is postponed to the end of the entry, because
+        # it could remove rows that the current operation still uses.
+        self.woken: dict[tuple[int, int, str], None] = {}
+        """The (tenant, slot, name) of the locks that can now be granted to waiting claims, in the order in which they
+        became free."""
+        self.unblocked: dict[Lock, None] = {}
+        """The folders (ancestor names) whose first waiter may now be unblocked, because a tree lock on one of their
+        descendants has ended."""
+        self.sweeps: dict[tuple[int, int, str], Span] = {}
+        """The (tenant, slot, name) of tree locks that ended while other requests were waiting for their descendants."""
+
+    def wall_ms(self) -> int:
+        """Return the approximate time since ``levels.EPOCH_S``. Unlike the group clock, it includes the group's
+        downtime."""
+        return self.stamp * 1000 + self.clock - self.lifted_ms
+
+    def closed_ms(self) -> int:
+        """Return the time for which the group is still closed after a restore, or 0 if it is open."""
+        return 0 if self.restored is NEVER_RESTORED else max(self.restored.closed_until - self.clock, 0)
+
+    def set_owned(self, slot: int, *, is_owned: bool) -> None:
+        self.owned = self.owned[:slot] + bytes([is_owned]) + self.owned[slot + 1 :]
+
+    def note_old_claimer(self, client: Client, caller: str) -> None:
+        """Record that the client's claims do not follow the slot table, with the API key id from ``caller``."""
+        key = caller.partition(PROCESS_MARK)[0].partition(" ")[0]
+        self.moves.old_claimers[client.tenant.number, client.number] = key
+
+    def forget_client(self, client: Client) -> None:
+        super().forget_client(client)
+        self.moves.old_claimers.pop((client.tenant.number, client.number), None)
+
+    def wake(self, lock: Lock) -> None:
+        place = (lock.tenant.number, lock.slot, lock.name)
+        self.woken.pop(place, None)
+        self.woken[place] = None
+
+    def rise(self) -> None:
+        """Upgrade the state by one level."""
+        self.level += 1
+        if self.level == DELEGATING:
+            self.lifted_ms = self.clock
+        if self.level == COORDINATING:
+            for tenant in self.tenants.values():
+                tenant.account = Account(tenant.account.holding, self.clock)
+        if self.level == HARDENED:
+            for tenant in self.tenants.values():
+                tenant.account.failures = None
+                self._note_waiting_claimers(tenant)
+            for sessions in self.sessions.values():
+                for lease in sessions.values():
+                    self.touch_lease(lease)
+                    lease.forgotten = lease.lost[0][0] - 1 if lease.lost else lease.change
+        if self.level != REVOKING:
+            return
+        over, self.unfreed = self.unfreed, {}
+        for queue in over.values():
+            for item in queue:
+                self.over(item)
+        for sessions in self.sessions.values():
+            for lease in sessions.values():
+                if lease.lost:
+                    self.touch_lease(lease)
+                    # Level 1 did not record the change number of each loss, so use the current one.
+                    lease.lost = [(lease.change, name, token, reason) for _, name, token, reason in lease.lost]
+
+    def _note_waiting_claimers(self, tenant: Tenant) -> None:
+        """Count all waiting claims as old, because level 4 has not recorded which of them follow the slot table."""
+        for _, pool in sorted(tenant.pools.items()):
+            if pool.queue is not None:
+                for waiter in pool.queue.values():
+                    self.note_old_claimer(waiter.lease.client, waiter.caller)
+
+    # Quotas. Recalling delegated holds frees the quota of those that are unused.
+
+    def allot(self, quota_share: QuotaShare) -> None:
+        super().allot(quota_share)
+        tenant = self.tenant(quota_share.tenant)
+        if tenant.held > tenant.held_max:
+            self.recall_all(tenant)
+
+    def note_refusal(self, tenant: Tenant, resource: int) -> None:
+        super().note_refusal(tenant, resource)
+        if resource == OF_HELD:
+            self.recall_all(tenant)
+
+    def recall_all(self, tenant: Tenant) -> None:
+        if not tenant.delegated:
+            return
+        for hold in list(islice(tenant.delegated, max(self.work.steps_left, 0))):
+            self.work.steps_left -= 1
+            self.recall(hold)
+        # Ended holds stay in ``delegated`` until they are freed, so the task may have to wait for that.
+        if tenant.delegated and self.work.steps_left <= 0:
+            self.work.defer(tenant.number, (RECALL, 0, ""))
+
+    def forget_tenant(self, tenant: Tenant) -> None:
+        super().forget_tenant(tenant)
+        self.work.deferred.pop(tenant.number, None)
+
+    # Holds.
+
+    def grant(self, lock: Lock, lease: Lease, seq: int, mode: int, permits: int) -> Hold:
+        """Create a hold with the tenant's next fencing token."""
+        tenant = lock.tenant
+        tenant.last_token = token = tenant.last_token + 1
+        hold = Hold(lock, lease, seq, token, mode, permits, self.clock)
+        lock.add(hold)
+        lease.attach(hold)
+        if lock.marks is not None:
+            self._unlist(lock.mark(OFFER))
+        if mode != CACHE:
+            tenant.held += 1
+            hold.caller = self.caller
+            account = tenant.account
+            account.grants += 1
+            account.holding += 1
+            account.lock_ms -= self.clock
+        if self.observer is not None:
+            self.show(lock)
+        return hold
+
+    def delegate(self, lock: Lock, lease: Lease, seq: int, tokens: int) -> DelegatedHold:
+        """Grant a free lock as a delegated hold with ``tokens`` tokens, or fewer if the token rate limit requires
+        it."""
+        tenant = lock.tenant
+        first = tenant.last_token + 1
+        room = (self.stamp + 1 << TOKENS_PER_SECOND_BITS) + (self.clock - self.lifted_ms) * TOKENS_AHEAD_PER_MS
+        tenant.last_token = max(min(tenant.last_token + tokens, room), first)
+        hold = DelegatedHold(lock, lease, seq, first, tenant.last_token, self.clock)
+        lock.add(hold)
+        lease.attach(hold)
+        tenant.held += 1
+        tenant.delegated[hold] = None
+        hold.caller = self.caller
+        account = tenant.account
+        account.grants += 1
+        account.holding += 1
+        account.lock_ms -= self.clock
+        if self.observer is not None:
+            self.show(lock)
+        return hold
+
+    def recall(self, hold: DelegatedHold) -> None:
+        """Send one recall event to the client that has a delegated hold. The client responds by releasing the hold or
+        converting it to an ordinary one (settling it)."""
+        if hold.answer_until or self.is_over(hold):
+            return
+        lock, lease = hold.lock, hold.lease
+        self.touch(lock)
+        hold.answer_until = self.clock + SETTLE_MS_MAX
+        del lock.tenant.delegated[hold]
+        lease.client.note_recall(lease.number)
+        lock.tenant.work += 1
+        self._emit(lease, EventKind.RECALL, hold.seq, lock.name, hold.token, 0, 0)
+
+    def _end_delegation(self, hold: DelegatedHold) -> None:
+        hold.lock.tenant.delegated.pop(hold, None)
+        recalled = hold.lease.client.recalled
+        if recalled:
+            recalled.discard(hold.lease.number)
+
+    def unsettled(self, lock: Lock) -> DelegatedHold | None:
+        """Return the lock's delegated hold if the group is still waiting to learn who uses it, otherwise None."""
+        held = lock.held
+        if not isinstance(held, DelegatedHold) or held.revocation is not None:
+            return None
+        return held if not held.answer_until or self.clock < held.answer_until else None
+
+    def settle(self, hold: DelegatedHold, token: int, since: int, metadata: bytes, caller: str) -> Hold:
+        """Replace a delegated hold with an ordinary hold under ``token``, and fail the queued non-blocking acquires."""
+        lock, lease = hold.lock, hold.lease
+        self.touch(lock)
+        self.touch_lease(lease)
+        settled = Hold(lock, lease, hold.seq, token, EXCLUSIVE, 1, since)
+        settled.asked, settled.flags, settled.metadata = hold.asked, hold.flags, metadata
+        settled.caller = caller or hold.caller
+        lock.remove(hold)
+        self._end_delegation(hold)
+        lock.add(settled)
+        lease.attach(settled)
+        self.show(lock)
+        self.work.charge_crowd(lock.tenant, lock.crowd, 1)
+        for waiter in list(lock.queue.values()) if lock.queue is not None else ():
+            if not waiter.patient:
+                self.end_ticket(waiter, TIMED_OUT)
+        return settled
+
+    def note_renewer(self, hold: Hold, client: Client) -> None:
+        """Record that ``client`` is about to renew the hold by its token."""
+        if hold.lease.client is client:
+            hold.kept = None
+        elif hold.flags & SDK_HELD:
+            kept = hold.kept
+            until = kept[1] if kept is not None and kept[0] == client.number else hold.lease.deadline
+            hold.kept = (client.number, until)
+
+    def hand_over(self, hold: Hold, session: Session) -> None:
+        """Move a hold from its plain lease to a session. The hold is then no longer tied to the ticket of its acquire.
+
+        The session is extended to the hold's old deadline if necessary, because a caller may rely on that deadline.
+        """
+        lease = hold.lease
+        self.touch_lease(lease)
+        self.touch_lease(session)
+        lease.detach(hold)
+        self.remove_lease(lease)
+        if self.level >= REVOKING:
+            self.note_origin(session, hold, (lease.client.number, hold.seq))
+        hold.lease, hold.seq, hold.kept = session, 0, None
+        self._postpone(session, lease.deadline)
+        if not hold.counted:
+            session.uncounted_holds += 1
+        session.attach(hold)
+        session.change += 1
+        self.show(hold.lock)
+
+    def note_origin(self, session: Session, hold: Hold, origin: tuple[int, int]) -> None:
+        """Record the (client, seq) of the original acquire of a hold that was handed over to the session."""
+        session.origins[hold.token] = origin
+        self.handed_over[(hold.lock.tenant.number, *origin)] = hold
+
+    def free(self, hold: Hold, reason: int, text: str = "") -> None:
+        """Remove a hold. The caller must call :meth:`pass_on` afterwards."""
+        lock, lease = hold.lock, hold.lease
+        if self.snapshot_observer is not None:
+            self.touch(lock)
+            self.touch_lease(lease)
+        if hold.request:
+            lock.forget_request(hold)
+            if reason != CANCELLED:  # No caller has learned of a cancelled hold, so the request may be retried.
+                self._remember_request(hold)
+        lock.remove(hold)
+        if isinstance(hold, DelegatedHold):
+            self._end_delegation(hold)
+        if hold.uses_quota:
+            lock.tenant.held -= 1
+        elif isinstance(lease, Session):
+            lease.uncounted_holds -= 1
+        if hold.bucket is not None:
+            lock.tenant.timers.discard(hold)
+        if hold.mode != CACHE:
+            self._note_end(hold, reason, text)
+        if hold.order:
+            self._leave_tree(lock, hold.order, hold.mode)
+        self.show(lock)
+        if hold.lock_delay and reason == EXPIRED:
+            self._close(lock, hold.lock_delay)
+        if not hold.seq and isinstance(lease, Session) and hold.token in lease.origins:
+            del self.handed_over[(lock.tenant.number, *lease.origins[hold.token])]
+        lease.detach(hold)
+        if not isinstance(lease, Session) or (lease.dead and lease.size() == 0):
+            self.remove_lease(lease)
+
+    def _remember_request(self, hold: Hold) -> None:
+        """Record the hold's request id, so that later retries of the request get NOT_HELD."""
+        if self.level >= HARDENED:
+            hold.lock.tenant.request_ids.note_end(hold.request, hold.lock.slot, hold.lock.name, self.clock, hold.token)
+
+    def _note_end(self, hold: Hold, reason: int, text: str) -> None:
+        lease, account = hold.lease, hold.lock.tenant.account
+        account.holding -= 1
+        account.lock_ms += self.clock
+        if self.level < COORDINATING:
+            return
+        # If a revoked hold is released, the history shows the reason for the revocation.
+        if hold.revocation is not None:
+            reason, text = hold.revocation.reason, hold.revocation.text
+        elif isinstance(lease, Session) and (lease.revoked or lease.dead):
+            reason, text = lease.revoked or reason, lease.text
+        waited_ms = hold.since - hold.asked if hold.why else 0
+        metadata = hold.metadata or lease.metadata
+        if metadata and self.level < HARDENED:
+            metadata = b""
+        ended = (
+            hold.lock.name, hold.token, hold.mode, lease.client.number, hold.caller, waited_ms, self.clock - hold.since,
+            self.wall_ms(), int(reason), text, isinstance(hold, DelegatedHold), metadata,
+        )  # fmt: skip
+        account.note_end(ended)
+
+    def _leave_tree(self, lock: Lock, order: int, mode: int) -> None:
+        tenant = lock.tenant
+        blocked_from = tenant.tree.remove(order, mode == EXCLUSIVE)
+        for name in tenant.tree.awaited_above(lock.name):
+            folder = self.find(tenant, lock.slot, name)
+            if folder is not None:
+                self.unblocked[folder] = None
+        if order < blocked_from and tenant.tree.is_awaited_below(lock.name):
+            place = (tenant.number, lock.slot, lock.name)
+            self.sweeps[place] = widened(self.sweeps.get(place), (order, blocked_from))
+
+    def _close(self, lock: Lock, delay: int) -> None:
+        """Block all grants of the lock for ``delay`` milliseconds (the lock delay of Chubby, OSDI 2006, section
+        2.4)."""
+        lock.delay = LockDelay(max(lock.closed_until, self.clock + delay), is_pending=True)
+        lock.tenant.timers.postpone(lock, lock.closed_until)
+
+    def reopen(self, lock: Lock) -> None:
+        """End a lock delay early."""
+        lock.delay = None
+        lock.tenant.timers.discard(lock)
+
+    def revoke(self, hold: Hold, reason: int, text: str, until: int = 0) -> None:
+        """Revoke a hold, so that it cannot be extended. It ends at ``until`` or, if that is 0, at its lease's current
+        deadline."""
+        if hold.revocation is not None or self.is_over(hold):
+            return
+        self.touch(hold.lock)
+        self.show(hold.lock)
+        self.lose(hold, reason, text)
+        hold.revocation = Revocation(reason, until or hold.lease.deadline, text)
+        if not hold.key_type:
+            hold.lock.tenant.timers.add(hold, hold.revocation.until)
+        if hold.request:
+            self._remember_request(hold)
+
+    def break_now(self, hold: Hold, reason: int, text: str) -> None:
+        """End a hold immediately, even if its holder still relies on it."""
+        if hold.revocation is None:
+            self.lose(hold, reason, text)
+        self.free(hold, reason, text)
+
+    def is_over(self, hold: Hold) -> bool:
+        """Return whether the hold has ended, even if its expiry has not been processed yet."""
+        if hold.lease.dead != 0 or hold.lease.deadline <= self.clock:
+            return True
+        return hold.revocation is not None and hold.revocation.until <= self.clock
+
+    def release_dead(self, hold: Hold) -> None:
+        """Free a hold that has ended and grant the lock to the next waiters.
+
+        A session's owner is notified once for the whole session, not for each hold.
+        """
+        lock, lease = hold.lock, hold.lease
+        self.end_if_due(lease)
+        lock.tenant.work += 1
+        reason = hold.revocation.reason if hold.revocation is not None else lease.dead
+        if hold.revocation is None and reason != RELEASED and not lease.session:
+            self.lose(hold, reason)
+        self.free(hold, reason)
+        self.pass_on(lock)
+
+    def free_dead(self, lock: Lock) -> None:
+        """Free the lock's ended holds before an operation uses the lock. This may remove the row.
+
+        If the work budget runs out, the remaining holds keep blocking the lock until a later log entry frees them.
+        """
+        if not self.unfreed and not lock.tenant.is_strained:
+            return
+        holders = lock.holders[: work.CROWD_MAX] if self.level >= HARDENED else lock.holders
+        for hold in [hold for hold in holders if self.is_over(hold)][: max(self.work.steps_left, 1)]:
+            self.work.steps_left -= 1
+            self.release_dead(hold)
+        if lock.queue is not None and self.is_void(next(iter(lock.queue.values()))):
+            self.pass_on(lock)
+
+    # Queues.
+
+    def enqueue(self, lock: Lock, waiter: Waiter) -> None:
+        queue = lock.queue
+        if queue is None:
+            queue = lock.queue = OrderedDict()
+            lock.tenant.awaited[lock] = None
+            self._unlist(lock.mark(OFFER))
+        waiter.caller = self.caller
+        lock.note_request(waiter)
+        key = (waiter.lease.client.number, waiter.seq)
+        queue[key] = waiter
+        if waiter.steals:
+            queue.move_to_end(key, last=False)
+        waiter.lease.attach(waiter)
+        lock.tenant.waiters += 1
+        lock.tenant.timers.add(waiter, waiter.until)
+        self.show(lock)
+        if len(queue) == 1:
+            self.recall_unused(lock)
+
+    def recall_unused(self, lock: Lock) -> None:
+        """Ask for the lock back from the clients that have cached it as not held, or from the agent that has a
+        delegated hold on it."""
+        for hold in lock.holders:
+            if hold.mode != CACHE:
+                if isinstance(hold, DelegatedHold):
+                    self.recall(hold)
+                return
+            self._emit(hold.lease, EventKind.RECALL, hold.seq, lock.name, hold.token, 0, 0)
+        self.work.charge_crowd(lock.tenant, len(lock.holders), 1)
+
+    def is_void(self, waiter: Waiter) -> bool:
+        """Return whether the waiter can no longer get the lock, because it timed out or because its lease has ended or
+        was revoked."""
+        lease = waiter.lease
+        return lease.dead != 0 or lease.revoked != 0 or waiter.until <= self.clock or lease.deadline <= self.clock
+
+    def dequeue(self, waiter: Waiter) -> None:
+        """Remove a waiter from its queue. The caller must call :meth:`pass_on` and remove a plain lease afterwards."""
+        lock, lease = waiter.lock, waiter.lease
+        self.touch(lock)
+        self.touch_lease(lease)
+        queue = lock.queue
+        assert queue is not None
+        del queue[(lease.client.number, waiter.seq)]
+        lock.forget_request(waiter)
+        if not queue:
+            lock.queue = None
+            del lock.tenant.awaited[lock]
+        if lock.slot != POOLS:
+            lock.tenant.account.note_contention(self.clock, lock.slot, lock.name, self.clock - waiter.asked)
+            if waiter.order:
+                lock.tenant.tree.stop_waiting(waiter.order)
+                self._leave_tree(lock, waiter.order, waiter.mode)
+        self.show(lock)
+        if waiter.uses_quota:
+            lock.tenant.waiters -= 1
+        elif isinstance(lease, Session):
+            lease.uncounted_waiters -= 1
+        lock.tenant.timers.discard(waiter)
+        lock.tenant.work += 1
+        lease.detach(waiter)
+
+    def note_failed_wait(self, waiter: Waiter, reason: int) -> None:
+        """Count a wait that ends without a grant. Once its time is over, it is a timeout whatever removes it.
+
+        A claim that waits for an offer is not counted: it is an idle worker, and has not found any lock held.
+        """
+        if waiter.lock.slot == POOLS and not waiter.lock.name.startswith("\n") and reason != REFUSED:
+            return
+        if not waiter.patient and reason == TIMED_OUT:
+            kind = FOUND_BUSY
+        elif waiter.patient and waiter.until <= min(self.clock, waiter.lease.deadline):
+            kind = TIMEOUT
+        elif reason == REFUSED:
+            kind = WAIT_REFUSED
+        else:
+            kind = WAIT_CANCELLED if reason in (CANCELLED, RELEASED) else LEASE_ENDED
+        waiter.lock.tenant.account.note_failure(kind, self.clock - waiter.asked)
+
+    def holder_of(self, lock: Lock) -> str:
+        """Return the token of the lock's oldest hold, the number of holds and that hold's caller, for the error of a
+        request that did not get the lock. The result is empty without a holder, and below level 5."""
+        holders = lock.holders
+        if self.level < HARDENED or not holders or holders[0].mode == CACHE:
+            return ""
+        return f"{holders[0].token} {len(holders)} {holders[0].caller}"
+
+    def end_ticket(self, waiter: Waiter, reason: int) -> None:
+        """Remove a waiter without granting it the lock, and notify its client.
+
+        No event is sent if the client ended the lease itself or is notified that the whole session has ended.
+        """
+        lease = waiter.lease
+        self.end_if_due(lease)
+        reason = lease.dead or reason
+        self.note_failed_wait(waiter, lease.revoked or reason)
+        self.dequeue(waiter)
+        if reason != RELEASED and not (lease.session and (lease.dead or lease.revoked)):
+            lease.change += 1
+            self.remember(lease.client, waiter.seq, reason)
+            name = waiter.lock.name if waiter.lock.slot != POOLS else ""
+            holder = self.holder_of(waiter.lock) if reason == TIMED_OUT else ""
+            self._emit(lease, EventKind.ENDED, waiter.seq, name, 0, 0, reason, holder)
+        if not lease.session:
+            self.remove_lease(lease)
+
+    def pass_on(self, lock: Lock) -> None:
+        """Grant the lock to as many live waiters at the head of the queue as fit, then remove the row if the lock is
+        free."""
+        if lock.queue is not None and lock.closed_until <= self.clock:
+            self._serve_queue(lock)
+        if lock.queue is None and lock.held is None:
+            lock.semaphore = None
+            if lock.slot != POOLS and self.is_claimable(lock):
+                self.wake(lock)
+        self.drop_if_free(lock)
+
+    def _serve_queue(self, lock: Lock) -> None:
+        """Grant or reject waiters until one has to keep waiting.
+
+        Serving the first waiter is not charged to the work budget, so that one tenant's backlog never delays a simple
+        handover for another tenant.
+        """
+        tenant, is_first = lock.tenant, True
+        while lock.queue is not None:
+            waiter = next(iter(lock.queue.values()))
+            if self.is_void(waiter):
+                if self.budget <= 0:
+                    # The waiter is in ``unfreed`` or soon will be. The entry that frees it continues with the queue.
+                    return
+                self.budget -= 1
+                self.end_ticket(waiter, TIMED_OUT)
+                continue
+            if waiter.order and self._is_blocked(waiter):
+                return
+            fits = self.fits(lock, waiter.mode, waiter.permits)
+            if not fits and (waiter.patient or lock.holders[0].mode == CACHE or self.unsettled(lock) is not None):
+                return
+            is_full = fits and tenant.held >= tenant.held_max
+            # Deadlines that have passed but are not processed yet may be about to free quota.
+            if (not is_first and self.work.steps_left <= 0) or (is_full and tenant.timers.has_due(self.clock)):
+                self.work.defer(tenant.number, (PASS_ON, lock.slot, lock.name))
+                return
+            if not is_first:
+                self.work.steps_left -= work.TREE_STEPS if waiter.order else 1
+            is_first = False
+            if not fits:
+                self.end_ticket(waiter, TIMED_OUT)
+            elif is_full:
+                self.note_refusal(tenant, OF_HELD)
+                self.end_ticket(waiter, REFUSED)
+            else:
+                self.grant_ticket(lock, waiter)
+
+    def may_go_in_tree(self, waiter: Waiter) -> bool:
+        """Return whether the first waiter of a queue is a tree lock that can be granted now."""
+        if not waiter.order or self.is_void(waiter) or self._is_blocked(waiter):
+            return False
+        return self.fits(waiter.lock, waiter.mode, waiter.permits)
+
+    def _is_blocked(self, waiter: Waiter) -> bool:
+        """Return whether the waiter depends on a lock other than the one that it is queued at. This can be true of a
+        claim or a tree lock request."""
+        lock = waiter.lock
+        return lock.slot == POOLS or lock.tenant.tree.blocks(lock.name, waiter.order, waiter.mode == EXCLUSIVE)
+
+    def fits(self, lock: Lock, mode: int, permits: int) -> bool:
+        """Return whether a hold with this mode and number of permits is compatible with the current holders."""
+        if lock.held is None:
+            return True
+        holders = lock.holders
+        if mode == EXCLUSIVE or holders[0].mode != mode or len(holders) >= HOLDERS_PER_LOCK_MAX:
+            return False
+        return mode != PERMITS or lock.used + permits <= lock.capacity
+
+    def grant_ticket(self, lock: Lock, waiter: Waiter) -> Hold:
+        lease = waiter.lease
+        order = 0
+        if waiter.order and waiter.lock is lock:
+            # The hold inherits the waiter's position in the tree index.
+            self.touch(lock)
+            order, waiter.order = waiter.order, 0
+            lock.tenant.tree.stop_waiting(order)
+        self.dequeue(waiter)
+        hold = self.grant(lock, lease, waiter.seq, waiter.mode, waiter.permits)
+        hold.asked, hold.caller, hold.order = waiter.asked, waiter.caller, order
+        lock.tenant.account.note_wait(self.clock - waiter.asked)
+        hold.metadata, hold.lock_delay = waiter.metadata, waiter.lock_delay
+        hold.why, hold.request = STOLEN if waiter.steals else QUEUED, waiter.request
+        hold.flags = SDK_HELD if waiter.sdk_held else 0
+        lock.note_request(hold)
+        lease.change += 1
+        deadline = lease.deadline - waiter.asked
+        self._emit(lease, EventKind.GRANTED, waiter.seq, lock.name, hold.token, deadline, 0)
+        return hold

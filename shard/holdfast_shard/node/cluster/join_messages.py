@@ -1,0 +1,49 @@
+"""The bodies of the JOIN request and its response."""
+
+from __future__ import annotations
+
+from typing import Final
+
+import msgspec
+
+from holdfast.protocol.errors import Code, HoldfastError
+from holdfast.protocol.frames import decoder
+from holdfast.protocol.redact import redacted
+from holdfast.servers.address_book import Addresses
+from holdfast_shard.formation import Formation
+
+
+class JoinRequest(msgspec.Struct, frozen=True):
+    token: str
+    identity: str
+    address: str
+    levels: tuple[int, int]
+    """The oldest and newest level that the newcomer supports."""
+    zone: str = ""
+    via: int = 0
+    """The node that has forwarded the request, or 0. A request is forwarded only once."""
+
+    def __repr__(self) -> str:
+        return redacted(self, "token")
+
+
+class Joined(msgspec.Struct, frozen=True):
+    """Everything that a newcomer needs for its data directory."""
+
+    node: int
+    formation: Formation
+    addresses: Addresses
+
+
+_NO_VERDICTS: Final = (
+    Code.NOT_LEADER, Code.UNAVAILABLE, Code.OVERLOADED, Code.OUTCOME_UNKNOWN, Code.WRONG_CLUSTER, Code.BAD_MESSAGE,
+)  # fmt: skip
+
+
+def is_verdict(error: Exception) -> bool:
+    """Return whether the cluster has refused a JOIN, so that another node would give the same response."""
+    return isinstance(error, HoldfastError) and error.code not in _NO_VERDICTS
+
+
+decode_join_request: Final = decoder(JoinRequest)
+decode_joined: Final = decoder(Joined)

@@ -1,0 +1,160 @@
+"""A newcomer's side of joining: it obtains a node number, and completes its data directory.
+
+The newcomer syncs a random identity before it asks, and the meta group gives the same identity the same number. A crash
+at any point therefore costs no second number.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import secrets
+import ssl
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from typing import Final
+
+from holdfast.protocol.errors import BadMessage, Conflict, WrongCluster
+from holdfast.protocol.frames import encode
+from holdfast.protocol.levels import KNOWN
+from holdfast.protocol.messages import Msg, NodeRecord
+from holdfast.protocol.security.join_tokens import JoinToken
+from holdfast.protocol.security.tls import Certificates
+from holdfast.servers.formation import FormationError
+from holdfast.servers.links import resolve_all
+from holdfast.servers.logs import LogThrottle
+from holdfast.servers.visits import FAILURES
+from holdfast_shard.formation import FORMATION_FILE, IDENTITY_FILE, JOINED_FILE, fill_directory
+from holdfast_shard.raft.disk import LOCK_FILE, TEMPORARY_SUFFIX, Disk
+
+from .exchange import exchange
+from .join_messages import Joined, JoinRequest, decode_joined, is_verdict
+from .members import MEMBERS_FILE, write_members
+
+RESPONSE_S: Final = 4.0
+RETRY_S: Final = 0.5
+CONFLICT_S: Final = 15.0
+"""The time for which a newcomer asks again if its address belongs to a node that is up. The cluster needs a few seconds
+to notice that a node has gone."""
+IDENTITY_BYTES: Final = 16
+
+_EXPECTED_FILES: Final = (IDENTITY_FILE, JOINED_FILE, MEMBERS_FILE, FORMATION_FILE, LOCK_FILE, "lost+found")
+"""The files that an interrupted attempt or a new file system may have left."""
+_WRONG_SERVER: Final = (WrongCluster, BadMessage, ssl.SSLCertVerificationError)
+
+log = logging.getLogger("holdfast.node")
+
+
+class JoinRefused(Exception):
+    """The cluster has refused the newcomer. The message says why."""
+
+
+@dataclass(frozen=True, slots=True)
+class JoinSettings:
+    addresses: Sequence[str]
+    """The addresses of some nodes of the cluster. A host name may stand for several nodes."""
+    token: Callable[[], JoinToken | None]
+    """A function that returns the join token, or None while there is none."""
+    address: str
+    """The address at which other servers will reach the newcomer."""
+    zone: str = ""
+
+
+async def join(
+    disk: Disk, settings: JoinSettings, tls: Certificates | None, draw: Callable[[int], bytes] = secrets.token_bytes
+) -> None:
+    """Return once the data directory is complete, joining the cluster if it is not.
+
+    Without a token, wait until there is one, or until somebody has copied a formed node's files into the directory.
+    The caller must lock the directory. Raises :class:`JoinRefused`, :class:`FormationError` and disk errors.
+    """
+    if disk.exists(FORMATION_FILE):
+        return
+    token = await _await_token(disk, settings)
+    if token is None:
+        return
+    identity = _identity(disk, draw)
+    request = JoinRequest(token.text, identity, settings.address, KNOWN, settings.zone)
+    joined = await _ask(request, token, settings.addresses, tls)
+    write_members(disk, joined.formation.cluster, joined.addresses)
+    fill_directory(disk, joined.formation, joined.node, joined=NodeRecord(joined.node, settings.address, identity))
+    log.info("joined the cluster", extra={"cluster": token.cluster, "node": joined.node})
+
+
+async def _await_token(disk: Disk, settings: JoinSettings) -> JoinToken | None:
+    """Return the token, or None if the directory has been filled first."""
+    log_throttle = LogThrottle()
+    while True:
+        if not disk.exists(FORMATION_FILE):
+            if (token := settings.token()) is not None:
+                return token
+        elif disk.exists(IDENTITY_FILE):
+            return None
+        if log_throttle.due("token"):
+            log.warning("waiting for a join token or a data directory", extra={"data": disk.place})
+        await asyncio.sleep(RETRY_S)
+
+
+def _identity(disk: Disk, draw: Callable[[int], bytes]) -> str:
+    """Return the identity of an earlier attempt, or store a new one."""
+    others = [name for name in disk.names() if name.removesuffix(TEMPORARY_SUFFIX) not in _EXPECTED_FILES]
+    if others:
+        raise FormationError(
+            f"{disk.place} has no {FORMATION_FILE}, but it has other files, such as {others[0]}. Restore that file "
+            "from another node's copy, or use an empty directory to join as a new node"
+        )
+    earlier = disk.read(IDENTITY_FILE).decode(errors="replace").strip() if disk.exists(IDENTITY_FILE) else ""
+    identity = earlier or draw(IDENTITY_BYTES).hex()
+    # Write an earlier identity again, because that attempt may have been killed before it had synced the directory.
+    disk.write_atomic(IDENTITY_FILE, identity.encode())
+    return identity
+
+
+async def _ask(request: JoinRequest, token: JoinToken, addresses: Sequence[str], tls: Certificates | None) -> Joined:
+    """Send the request to one node after another, until the cluster accepts or refuses it."""
+    loop, log_throttle = asyncio.get_running_loop(), LogThrottle()
+    conflict_ends: float | None = None
+    while True:
+        reachable, troubles = await resolve_all(addresses)
+        for address in reachable:
+            # TLS proves that the server is a node of the token's cluster before the token is sent.
+            security = None if tls is None else tls.toward_any_node(token.cluster)
+            try:
+                body = await exchange(address, security, [(Msg.JOIN, 0, encode(request))], Msg.JOIN, RESPONSE_S)
+                return _checked(decode_joined(body), token)
+            except Conflict as error:
+                conflict_ends = conflict_ends or loop.time() + CONFLICT_S
+                if loop.time() >= conflict_ends:
+                    raise JoinRefused(f"cannot join: {error}") from None
+                troubles[address] = error
+                break
+            except FAILURES as error:
+                if is_verdict(error):
+                    raise JoinRefused(f"cannot join: {error}") from None
+                troubles[address] = error
+        why = "; ".join(f"{address}: {_explained(error)}" for address, error in troubles.items())
+        if all(isinstance(error, _WRONG_SERVER) for error in troubles.values()):
+            raise JoinRefused(f"cannot join: {why}")
+        if log_throttle.due(tuple(map(type, troubles.values()))):
+            log.warning("cannot join yet; retrying", extra={"why": why})
+        await asyncio.sleep(RETRY_S)
+
+
+def _checked(joined: Joined, token: JoinToken) -> Joined:
+    joined.formation.check()
+    if joined.formation.cluster != token.cluster:
+        raise WrongCluster(f"the node belongs to cluster {joined.formation.cluster}")
+    return joined
+
+
+def _explained(error: Exception) -> str:
+    if isinstance(error, ssl.SSLCertVerificationError):
+        return (
+            f"{error.verify_message} (check --tls-ca; certificates from before nodes could join must be renewed once "
+            "with 'holdfast certs')"
+        )
+    if isinstance(error, BadMessage):
+        return f"{error} (is this a node, and has the cluster been upgraded?)"
+    if isinstance(error, ConnectionResetError):
+        return f"{error} (if the cluster uses TLS, check --tls-cert, --tls-key and --tls-ca)"
+    return str(error) or "no response in time"

@@ -1,0 +1,189 @@
+"""Responds to the JOIN requests of newcomers. Any node passes a request on to the leader of the meta group.
+
+The leader checks the token before it proposes anything, so a caller without one cannot write to the log.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable
+from typing import Final
+
+from msgspec.structs import replace
+
+from holdfast.protocol.errors import (
+    BadMessage,
+    HoldfastError,
+    NotLeader,
+    Overloaded,
+    Unauthenticated,
+    Unavailable,
+    WrongCluster,
+)
+from holdfast.protocol.frames import UNREADABLE, Kind, Options, encode
+from holdfast.protocol.layout import Layout, NodeLayout
+from holdfast.protocol.messages import Msg, Role, refusal_of
+from holdfast.protocol.security.join_tokens import parse_join_token
+from holdfast.protocol.security.tls import Certificates, any_node_name, names_shown
+from holdfast.protocol.stream import Connection
+from holdfast.servers.connections import host_of
+from holdfast.servers.logs import LogThrottle
+from holdfast.servers.visits import FAILURES
+from holdfast_shard.formation import Formation
+from holdfast_shard.machine import MetaMachine
+from holdfast_shard.machine.meta_state.joins import Join
+from holdfast_shard.node.environment import Clocks
+from holdfast_shard.node.serving.requests import internal_request
+
+from .admission import Admission
+from .exchange import exchange
+from .join_messages import Joined, JoinRequest, decode_join_request, is_verdict
+from .members import Members
+
+JOINS_MAX: Final = 32
+"""The number of requests that a node works on at a time."""
+COMMIT_S: Final = 2.0
+"""The longest time for which the leader waits for its proposal to be applied."""
+FORWARD_S: Final = 3.0
+"""The longest time for which another node waits for the leader."""
+LOOK_S: Final = 0.01
+"""The interval at which the leader checks whether its proposal has been applied."""
+RETRY_MS: Final = 1000
+"""The time after which a newcomer should ask an overloaded node again."""
+
+log = logging.getLogger("holdfast.node")
+
+
+class JoinServer:
+    """Handles the JOIN requests that reach this node.
+
+    ``leading`` returns the meta group's state while this node leads that group, and ``propose`` writes to it.
+    ``down`` returns the nodes that seem to be down.
+    """
+
+    def __init__(
+        self,
+        formation: Callable[[], Formation],
+        members: Members,
+        admission: Admission,
+        *,
+        tls: Certificates | None,
+        clocks: Clocks,
+        leading: Callable[[], MetaMachine | None],
+        propose: Callable[[bytes], None],
+        down: Callable[[], list[int]],
+    ) -> None:
+        self._formation = formation
+        self._members = members
+        self._admission = admission
+        self._tls = tls
+        self._clocks = clocks
+        self._leading = leading
+        self._propose = propose
+        self._down = down
+        self._tasks: dict[Connection, asyncio.Task[None]] = {}
+        self._log_throttle = LogThrottle()
+
+    def serve(self, connection: Connection, body: bytes) -> None:
+        """Respond to the JOIN with which a connection began, and close the connection."""
+        if connection in self._tasks:
+            return
+        if len(self._tasks) >= JOINS_MAX:
+            self._refuse(connection, Overloaded(f"this node is already handling {JOINS_MAX} joins", RETRY_MS))
+        else:
+            self._tasks[connection] = asyncio.create_task(self._respond(connection, body), name="join")
+
+    def close(self) -> None:
+        for task in self._tasks.values():
+            task.cancel()
+
+    async def _respond(self, connection: Connection, body: bytes) -> None:
+        try:
+            request = self._read(connection, body)
+            join = self._join_of(request)
+            if (meta := self._leading()) is not None:
+                response = await self._admit(meta, join)
+            elif request.via:
+                raise NotLeader("the node does not lead the meta group")
+            else:
+                response = await self._forward(replace(request, via=self._members.record.node))
+            connection.send(Msg.JOIN, 0, 0, response)
+            connection.close()
+        except HoldfastError as error:
+            self._refuse(connection, error)
+        finally:
+            del self._tasks[connection]
+
+    def _refuse(self, connection: Connection, error: HoldfastError) -> None:
+        refusal, address = refusal_of(error), host_of(connection)
+        if not isinstance(error, NotLeader) and self._log_throttle.due(address):
+            log.warning("refused a caller", extra={"address": address, "why": refusal.message})
+        connection.send(Msg.REFUSED, 0, 0, encode(refusal))
+        connection.close()
+
+    def _read(self, connection: Connection, body: bytes) -> JoinRequest:
+        try:
+            request = decode_join_request(body)
+        except UNREADABLE as error:
+            raise BadMessage(f"invalid JOIN: {error}") from None
+        if self._tls is not None:
+            names, shared = names_shown(connection.transport), any_node_name(self._formation().cluster)
+            if request.via:
+                self._admission.check_names(Role.NODE, request.via, names)
+            elif shared not in names:
+                raise Unauthenticated(f"the certificate of a newcomer must have the name {shared}: use node.pem")
+        self._admission.check_levels(request.levels)
+        return request
+
+    def _join_of(self, request: JoinRequest) -> Join:
+        token, cluster = parse_join_token(request.token, "the request"), self._formation().cluster
+        if token.cluster != cluster:
+            raise WrongCluster(f"this node belongs to cluster {cluster}, but the token is for cluster {token.cluster}")
+        now_ms = int(self._clocks.unix_s() * 1000)
+        return Join(
+            token.id, token.digest, now_ms, request.identity, request.address, request.zone, tuple(self._down())
+        )
+
+    async def _admit(self, meta: MetaMachine, join: Join) -> bytes:
+        meta.check_join(join)
+        if meta.layout.node_with(join.identity) is None:
+            self._propose(internal_request(Kind.JOIN, [Options(change=encode(join))]))
+        for _ in range(round(COMMIT_S / LOOK_S)):
+            if (node := meta.layout.node_with(join.identity)) is not None:
+                self._check_unused(node, meta.layout)
+                log.info("a node has joined", extra={"peer": node.node, "address": join.address})
+                return encode(Joined(node.node, self._formation(), self._members.book.addresses))
+            await asyncio.sleep(LOOK_S)
+        raise Unavailable("the meta group has not recorded the join yet")
+
+    def _check_unused(self, node: NodeLayout, layout: Layout) -> None:
+        """Refuse to repeat the response for a node that has run. It has lost its votes and entries since."""
+        is_formed = any(record.node == node.node for record in self._formation().nodes)
+        if is_formed or node.state == "active" or any(node.node in group.voters for group in layout.groups):
+            raise Unauthenticated(
+                f"the data directory has the identity of node {node.node}, but has lost that node's other files: "
+                "empty it, so that it joins as a new node"
+            )
+
+    async def _forward(self, request: JoinRequest) -> bytes:
+        """Send the request to all members of the meta group at once, and return the leader's response."""
+        members = self._members
+        messages = [(Msg.JOIN, 0, encode(request))]
+        attempts = [
+            asyncio.create_task(exchange(address, members.toward(node, self._tls), messages, Msg.JOIN, FORWARD_S))
+            for node, address in members.meta_addresses().items()
+            if node != members.record.node
+        ]
+        try:
+            for attempt in asyncio.as_completed(attempts):
+                try:
+                    return await attempt
+                except FAILURES as error:
+                    if is_verdict(error):
+                        raise
+        finally:
+            for task in attempts:
+                task.cancel()
+            await asyncio.gather(*attempts, return_exceptions=True)
+        raise Unavailable(f"node {request.via} cannot reach a leader of the meta group")

@@ -1,0 +1,220 @@
+"""Keeps the layout and all addresses outside the log, in ``members.json``, and reports this node's own address.
+
+The log cannot be the only source, because nodes must find each other before they can elect a leader and apply it, and
+not every node has a replica of the meta group. The file is only a cache: a node that cannot read or write it keeps
+running, and learns its contents from its peers.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import zlib
+from collections.abc import Callable
+from typing import Final
+
+import msgspec
+from msgspec.structs import replace
+
+from holdfast.protocol.frames import UNREADABLE, encode
+from holdfast.protocol.layout import Layout, genesis_layout
+from holdfast.protocol.messages import NodeRecord
+from holdfast.protocol.security.tls import Certificates, LinkTls
+from holdfast.servers.address_book import VERSION_MAX, AddressBook, Addresses, Reported
+from holdfast_shard.formation import Formation
+from holdfast_shard.machine import META_GROUP
+from holdfast_shard.raft.disk import Disk, DiskError
+
+MEMBERS_FILE: Final = "members.json"
+MEMBERS_VERSION: Final = 1
+NODE_NUMBER_MAX: Final = (1 << 31) - 1
+GATHER_S: Final = 0.05
+"""The time for which changes are collected before they are stored and passed on."""
+RETRY_S: Final = 5.0
+"""The time after which a failed write is repeated."""
+
+log = logging.getLogger("holdfast.node")
+
+
+class _File(msgspec.Struct):
+    version: int
+    cluster: str
+    addresses: Addresses
+    checksum: int
+
+
+def _checksum(addresses: Addresses) -> int:
+    return zlib.crc32(msgspec.json.encode(addresses))
+
+
+def read_members(disk: Disk, cluster: str) -> Addresses:
+    """Return the contents of the file, which are empty if it is missing. Raise ValueError if it is unusable."""
+    try:
+        if not disk.exists(MEMBERS_FILE):
+            return Addresses()
+        file = msgspec.json.decode(disk.read(MEMBERS_FILE), type=_File)
+    except (OSError, DiskError, *UNREADABLE) as error:
+        raise ValueError(str(error)) from error
+    if file.version != MEMBERS_VERSION:
+        raise ValueError(f"its version must be {MEMBERS_VERSION}, got {file.version}")
+    if file.cluster != cluster:
+        raise ValueError(f"it belongs to cluster {file.cluster}")
+    if file.checksum != _checksum(file.addresses):
+        raise ValueError("its checksum is wrong")
+    return file.addresses
+
+
+def write_members(disk: Disk, cluster: str, addresses: Addresses) -> None:
+    file = _File(MEMBERS_VERSION, cluster, addresses, _checksum(addresses))
+    disk.write_atomic(MEMBERS_FILE, msgspec.json.format(msgspec.json.encode(file), indent=1))
+
+
+class Members:
+    """A node's address book and its file.
+
+    ``on_moved`` receives the number of a node whose address has changed. ``publish`` sends a MEMBERS body to peers and
+    routers. ``on_nodes`` is called at once when nodes may have joined or left. ``on_layout`` receives each newer
+    layout. None of them is called before :meth:`start`.
+    """
+
+    def __init__(
+        self,
+        formation: Formation,
+        record: NodeRecord,
+        disk: Disk,
+        *,
+        on_moved: Callable[[int], None],
+        publish: Callable[[bytes], None],
+        on_nodes: Callable[[], None] = lambda: None,
+        on_layout: Callable[[Layout], None] = lambda layout: None,
+    ) -> None:
+        self._cluster = formation.cluster
+        self._formation = formation
+        self.record = record
+        """This node's number and identity."""
+        self._node = record.node
+        self._disk = disk
+        self._on_moved = on_moved
+        self._publish = publish
+        self._on_nodes = on_nodes
+        self._on_layout = on_layout
+        self._genesis = genesis_layout(formation.nodes, formation.groups)
+        self._is_running = False
+        self._has_failed = False
+        self._timer: asyncio.TimerHandle | None = None
+        self._retry: asyncio.TimerHandle | None = None
+        self.own = Reported("", 0)
+        """This node's report of its address."""
+        self.book = AddressBook(self._changed)
+        self.book.follow({record.node: record.address for record in formation.nodes}, 0)
+        self.book.merge(self._load())
+        self._passed_version = self.layout.version
+
+    @property
+    def layout(self) -> Layout:
+        """The newest layout that this node knows."""
+        return self.book.layout or self._genesis
+
+    def is_member(self, node: int, identity: str) -> bool:
+        """Return whether this is the identity of a node of the cluster.
+
+        A number above all known ones may belong to a node that has just joined, so it is accepted with any identity.
+        """
+        known = self.identities().get(node)
+        if known is None:
+            return self.layout.last_node < node <= NODE_NUMBER_MAX
+        return identity == known
+
+    def identities(self) -> dict[int, str]:
+        """Return the identity of each node's present disk."""
+        return {each.node: self._formation.replaced.get(each.node, each.identity) for each in self.layout.nodes}
+
+    def meta_addresses(self) -> dict[int, str]:
+        """Return the address of each node that may lead the meta group."""
+        meta, addresses = self.layout.groups[META_GROUP], self.book.current
+        return {node: addresses[node] for node in (*meta.voters, *meta.newcomers) if node in addresses}
+
+    def toward(self, node: int, tls: Certificates | None) -> LinkTls | None:
+        """Return the TLS settings for connecting to a node."""
+        return None if tls is None else tls.toward_node(node, self._cluster, joined=self._genesis.node(node) is None)
+
+    def follow(self, addresses: dict[int, str], version: int, layout: Layout) -> None:
+        """Adopt what is newer in this version of the meta group's record."""
+        self.book.merge(Addresses({}, addresses, version, layout))
+
+    def start(self, address: str, wall_ms: int) -> None:
+        """Report ``address`` as this node's address.
+
+        The version is at least the Unix time, so that it exceeds those of earlier starts even if the file is lost or
+        old. If the clock is wrong too, :meth:`learn` corrects the version.
+        """
+        stored = self.book.addresses.reported.get(self._node, self.own)
+        self._is_running = True
+        self._report(address, max(stored.version + 1, wall_ms))
+
+    def _report(self, address: str, version: int) -> None:
+        self.own = Reported(address, min(version, VERSION_MAX))
+        self.book.merge(Addresses({self._node: self.own}))
+
+    def learn(self, news: Addresses) -> None:
+        """Adopt what is newer in a peer's addresses. If they contradict this node's own report, supersede them."""
+        others = dict(news.reported)
+        mine = others.pop(self._node, self.own)
+        if mine != self.own and mine.version >= self.own.version:
+            self._report(self.own.address, mine.version + 1)
+        # The book ignores this node's own report until it has heard that the node has joined.
+        self.book.merge(replace(news, reported=others | {self._node: self.own} if self._is_running else others))
+
+    def encoded(self) -> bytes:
+        """Return the body of a MEMBERS message."""
+        return encode(self.book.addresses)
+
+    def _changed(self, moved: list[int]) -> None:
+        if not self._is_running:
+            return
+        if self._timer is None:
+            self._timer = asyncio.get_running_loop().call_later(GATHER_S, self._pass_on)
+        for node in moved:
+            if node != self._node:
+                log.info("a node has a new address", extra={"peer": node, "address": self.book.address_of(node)})
+                self._on_moved(node)
+        self._on_nodes()
+
+    def _pass_on(self) -> None:
+        self._timer = None
+        self._publish(self.encoded())
+        self._store()
+        if self.layout.version > self._passed_version:
+            self._passed_version = self.layout.version
+            self._on_layout(self.layout)
+
+    def _load(self) -> Addresses:
+        try:
+            return read_members(self._disk, self._cluster)
+        except ValueError as error:
+            log.warning("ignored members.json; its contents will come from other nodes", extra={"why": str(error)})
+            return Addresses()
+
+    def _store(self) -> None:
+        if self._retry is not None:
+            self._retry.cancel()
+        try:
+            write_members(self._disk, self._cluster, self.book.addresses)
+        except (OSError, DiskError) as error:
+            if not self._has_failed:
+                log.warning("cannot write members.json; retrying", extra={"why": str(error)})
+            self._has_failed = True
+            if self._is_running:
+                self._retry = asyncio.get_running_loop().call_later(RETRY_S, self._store)
+        else:
+            self._has_failed = False
+
+    def close(self) -> None:
+        """Stop passing on changes, and store those that are still being collected."""
+        self._is_running = False
+        if self._retry is not None:
+            self._retry.cancel()
+        if self._timer is not None:
+            self._timer.cancel()
+            self._timer = None
+            self._store()

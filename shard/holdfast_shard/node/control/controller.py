@@ -1,0 +1,339 @@
+"""The controller, which runs at the meta group's leader: it surveys the nodes, chooses steps and sends them out.
+
+Every step may be repeated or arrive late, and every node keeps the history, so a new leader simply carries on.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections import Counter
+from collections.abc import Callable, Collection, Mapping
+from functools import partial
+from typing import Final
+
+from msgspec.structs import replace
+
+from holdfast.protocol.admin.cluster import Waiting
+from holdfast.protocol.frames import Kind, Options, encode
+from holdfast.protocol.layout import ControllerView, Layout
+from holdfast.protocol.levels import HARDENED
+from holdfast.protocol.messages import Msg, Welcome, owners_of
+from holdfast.protocol.stream import Connection
+from holdfast.protocol.zones import nodes_in, zone_warnings
+from holdfast_shard.machine import MetaMachine
+from holdfast_shard.machine.meta_state.layout import Arrangement
+from holdfast_shard.node.serving.requests import internal_request
+
+from ._fault_watch import FaultWatch
+from .executor import StepExecutor
+from .leader_plan import choose_steps
+from .messages import MoveReply, MoveRequest, NodeReport, Steps, decode_move_reply, decode_node_report
+from .moves import SlotMover
+from .voter_plan import MembershipPlan
+
+ROUND_S: Final = 1.0
+"""The time between two regular rounds."""
+QUICK_S: Final = 0.02
+"""The time from progress in a membership change to an extra round. It doubles with each round without progress."""
+RESPONSE_S: Final = 1.0
+"""The longest time for which a round waits for reports."""
+PAUSE_S: Final = 0.5
+"""The shortest time before a regular round, from the end of the previous one or from the controller's start."""
+TRANSFER_ROUND_TRIPS: Final = 4
+"""The round trips that a transfer takes. A survey during a transfer would miscount the groups of both nodes."""
+CONNECT_S: Final = 3.0
+"""The longest time for which the first round waits for connections. A node without one would count as down."""
+EXPORT_S: Final = 60.0
+"""The time limit for a message with the export of a move, which may have 1 MiB, while its connection stays open."""
+REPORT_KEPT_S: Final = 2.5
+"""The age up to which a report is used. A slow node may respond to every survey too late for its round."""
+
+log = logging.getLogger("holdfast.node")
+
+
+class Controller:
+    """Runs one round per second while it is active, and extra rounds while the voters of a group are changing.
+
+    It uses the connections of the quota balancer. ``propose`` writes a group request to the meta group.
+    """
+
+    def __init__(
+        self, node: int, local: StepExecutor, now: Callable[[], float], *, propose: Callable[[bytes], None]
+    ) -> None:
+        self._node = node
+        self._local = local
+        self._now = now
+        self._propose = propose
+        self._loop = asyncio.get_running_loop()
+        self._meta: MetaMachine | None = None
+        self._layout: Layout | None = None
+        """The layout at the last call of :meth:`follow`."""
+        self._timer: asyncio.TimerHandle | None = None
+        self._links: dict[int, Connection] = {}
+        self._reports: dict[int, tuple[float, NodeReport]] = {}
+        """The last report of each node, with the time of its arrival."""
+        self._welcomed: set[int] = set()
+        """The nodes that have accepted a connection of this controller, whatever their release."""
+        self._round_trips_s: dict[int, float] = {}
+        """The shortest time in which each connected node has responded to a survey."""
+        self._started_at = self._surveyed_at = 0.0
+        self._faults = FaultWatch()
+        self._round = 0
+        self._is_regular = True
+        """Whether the open round is a regular one. Only those move leaders for balance."""
+        self._regular_at = 0.0
+        """The time of the next regular round."""
+        self._quick_s = QUICK_S
+        self._awaited: set[int] = set()
+        """The nodes that have not responded in the open round. The set is empty between rounds."""
+        self._late: set[int] = set()
+        """The nodes that have missed a round and not responded in time since. Extra rounds do not wait for them."""
+        self._balance = Steps()
+        """The leadership transfers of the last regular round."""
+        self._mover: SlotMover | None = None
+        self._replies: dict[int, tuple[Connection, asyncio.Future[MoveReply | None]]] = {}
+        """The mover's open requests, by number."""
+        self._request = 0
+        self._is_placed = False
+        """Whether the last round found the voters of all groups as wanted."""
+        self._awaiting: tuple[Waiting, ...] | None = None
+        """The changes that the last round waited for, apart from the moves that the mover is carrying out."""
+        self.view: ControllerView | None = None
+        """The state of the cluster in the last round, or None if this node has not finished one as the controller."""
+
+    @property
+    def is_active(self) -> bool:
+        return self._meta is not None
+
+    @property
+    def waiting(self) -> tuple[str, ...]:
+        """The changes that the controller could not make, because a node is down, slow or not ready to lead."""
+        blocked = [each.detail for each in self.view.waiting if each.reason != "catching_up"] if self.view else []
+        return *blocked, *self._balance.waiting
+
+    def follow(self, meta: MetaMachine | None) -> None:
+        """Take note of the meta group's state after a turn. ``meta`` is None unless this node leads that group."""
+        previous, self._meta = self._layout, meta
+        self._layout = None if meta is None else meta.layout
+        if self._mover is not None:
+            self._mover.after_turn()
+        if meta is None:
+            self._stop()
+        elif previous is None:
+            self._mover = SlotMover(meta, ask=self._ask, propose=self._propose, on_rest=self._hurry, now=self._now)
+            self._started_at, self._faults = self._now(), FaultWatch()
+            self._regular_at = self._started_at + PAUSE_S
+            self._schedule(ROUND_S)
+        elif previous is not meta.layout:
+            _log_groups(previous, meta.layout)
+            _log_nodes(previous, meta.layout)
+            self._hurry()
+        elif self.view is not None and self.view.layout is meta.layout and self.view.record_version != meta.version:
+            self.view = replace(self.view, record_version=meta.version, join_tokens=meta.join_tokens)
+        if meta is not None and self.view is not None and self.view.level != meta.level:
+            # Only the next round shows whether replicas must move at the new level.
+            self.view = replace(self.view, level=meta.level, settled=False)
+
+    def hold_moves(self, seconds: float) -> None:
+        """Begin no move and add no group for this time from now. The open move is finished."""
+        if self._mover is not None:
+            self._mover.held_until = self._now() + seconds
+
+    def _hurry(self) -> None:
+        """Start an extra round as soon as the open one has ended."""
+        self._quick_s = QUICK_S
+        if self.view is not None and not self._awaited:
+            self._schedule(0.0)
+
+    def _stop(self) -> None:
+        if self._timer is not None and self._mover is not None:
+            self._timer.cancel()
+            self._mover.close()
+            self._timer, self._mover, self.view, self._balance = None, None, None, Steps()
+            for memory in (self._links, self._reports, self._awaited, self._late, self._welcomed, self._round_trips_s):
+                memory.clear()
+
+    def linked(self, node: int, connection: Connection, welcome: Welcome) -> None:
+        """Use a new connection, unless the node runs a release that has no controller."""
+        self._links.pop(node, None)
+        self._welcomed.add(node)
+        if welcome.levels[1] >= HARDENED:
+            self._links[node] = connection
+            connection.receivers[Msg.SURVEY] = partial(self._on_report, node, connection)
+            connection.receivers[Msg.MOVE] = self._on_move_reply
+
+    async def _ask(self, node: int, request: MoveRequest) -> MoveReply | None:
+        """Send one of the mover's requests to a node. Return None if it does not respond in time."""
+        if node == self._node:
+            return self._local.serve_move(request)
+        connection = self._links.get(node)
+        if connection is None or connection.closed or connection.paused:
+            return None
+        number = self._request = self._request % 0xFFFFFFFF + 1
+        reply: asyncio.Future[MoveReply | None] = self._loop.create_future()
+        self._replies[number] = connection, reply
+        connection.send(Msg.MOVE, 0, number, encode(request))
+        try:
+            async with asyncio.timeout(EXPORT_S if request.step or request.wants_export else REPORT_KEPT_S):
+                return await reply
+        except TimeoutError:
+            return None
+        finally:
+            del self._replies[number]
+
+    def _on_move_reply(self, _group: int, request: int, body: bytes) -> None:
+        _, reply = self._replies.get(request, (None, None))
+        if reply is not None and not reply.done():
+            reply.set_result(decode_move_reply(body))
+
+    def _after(self, delay_s: float, call: Callable[[], None]) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+        self._timer = self._loop.call_later(delay_s, call)
+
+    def _schedule(self, extra_in_s: float) -> None:
+        """Start an extra round after this time, unless a regular one is due first."""
+        regular_in_s = max(self._regular_at - self._now(), 0.0)
+        self._after(min(regular_in_s, extra_in_s), partial(self._survey, is_regular=regular_in_s <= extra_in_s))
+
+    def _survey(self, *, is_regular: bool) -> None:
+        now = self._now()
+        if self._is_connecting(now):
+            self._after(QUICK_S, partial(self._survey, is_regular=is_regular))
+            return
+        self._surveyed_at = now
+        self._round = self._round % 0xFFFFFFFF + 1
+        self._is_regular = is_regular
+        if is_regular:
+            self._regular_at = now + ROUND_S
+        self._drop_closed_links()
+        self._reports[self._node] = now, self._local.report()
+        self._awaited = set(self._links) if is_regular else self._links.keys() - self._late
+        self._send(Msg.SURVEY, lambda _: b"")
+        self._after(RESPONSE_S if self._awaited else 0.0, self._decide)
+
+    def _is_connecting(self, now: float) -> bool:
+        """Return whether the first round should still wait for a connection to one of this node's peers."""
+        is_early = self.view is None and now - self._started_at < CONNECT_S
+        return is_early and not self._welcomed.issuperset(self._local.connected_at)
+
+    def _drop_closed_links(self) -> None:
+        for node in [node for node, connection in self._links.items() if connection.closed]:
+            for by_node in (self._links, self._reports, self._round_trips_s):
+                by_node.pop(node, None)
+        for connection, reply in self._replies.values():
+            if connection.closed and not reply.done():
+                reply.set_result(None)
+
+    @property
+    def _round_trip_s(self) -> float:
+        """The round trip to the farthest node."""
+        return max(self._round_trips_s.values(), default=0.0)
+
+    def _on_report(self, node: int, connection: Connection, _group: int, request: int, body: bytes) -> None:
+        if self._links.get(node) is not connection:
+            return
+        self._reports[node] = self._now(), decode_node_report(body)
+        if request == self._round and node in self._awaited:
+            self._round_trips_s[node] = min(self._round_trips_s.get(node, RESPONSE_S), self._now() - self._surveyed_at)
+            self._awaited.remove(node)
+            self._late.discard(node)
+            if not self._awaited:
+                self._decide()
+
+    def _decide(self) -> None:
+        meta, mover, now = self._meta, self._mover, self._now()
+        assert meta is not None
+        assert mover is not None
+        self._late |= self._awaited
+        self._awaited = set()
+        reports = {node: report for node, (at, report) in self._reports.items() if now - at < REPORT_KEPT_S}
+        plan = MembershipPlan(meta.layout, reports, self._balance.slow)
+        if meta.level >= HARDENED:
+            plan.choose(is_placed=self._was_placed(meta.layout, reports), may_add=not mover.is_held)
+        self._is_placed = meta.level >= HARDENED and not plan.waiting
+        slots_waiting = mover.review(plan.leaders, plan.move_statuses(), self._round_trip_s)
+        silent = {node for node in meta.layout.staying if node not in reports or node in self._late}
+        self._faults.observe(silent, plan.leaders, now)
+        steps = self._choose_transfers(meta.layout, reports, plan.changing)
+        steps = replace(
+            steps,
+            transfers=(*plan.transfers, *steps.transfers),
+            learners=plan.learners,
+            configures=tuple(plan.configures),
+            layout_version=meta.layout.version,
+            claims_to_end=mover.claims_to_end(),
+        )
+        self._faults.expect(steps.transfers)
+        self._publish(meta, reports, plan.leaders, (*plan.waiting, *slots_waiting))
+        self._schedule_next((*plan.waiting, *([] if mover.is_moving else slots_waiting)))
+        if plan.records:
+            arrangement = Arrangement(meta.layout.version, tuple(plan.records))
+            self._propose(internal_request(Kind.ARRANGE, [Options(change=encode(arrangement))]))
+        self._send(Msg.STEPS, partial(_encode_for, steps))
+        self._local.execute(steps)
+
+    def _was_placed(self, layout: Layout, up: Collection[int]) -> bool:
+        view = self.view
+        return self._is_placed and view is not None and view.layout is layout and set(view.up) == set(up)
+
+    def _choose_transfers(self, layout: Layout, reports: Mapping[int, NodeReport], changing: Collection[int]) -> Steps:
+        if not self._is_regular:
+            return replace(self._balance, transfers=(), history=self._local.history())
+        preferred = nodes_in(layout, layout.leader_zone)
+        drained = range(layout.lock_groups + 1, len(layout.groups))
+        history, since_fault_s = self._local.history(), self._now() - self._faults.fault_at
+        self._balance = choose_steps(reports, history, self._late, changing, preferred, drained, since_fault_s)
+        transfer_s = min(TRANSFER_ROUND_TRIPS * self._round_trip_s, ROUND_S) if self._balance.transfers else 0.0
+        self._regular_at = max(self._regular_at, self._now() + PAUSE_S + transfer_s)
+        return self._balance
+
+    def _publish(
+        self, meta: MetaMachine, up: Collection[int], leaders: dict[int, int], waiting: tuple[Waiting, ...]
+    ) -> None:
+        self.view = ControllerView(
+            meta.layout, meta.version, meta.level, tuple(sorted(up)), tuple(sorted(self._balance.slow)), leaders,
+            waiting, settled=not waiting, warnings=tuple(zone_warnings(meta.layout)), join_tokens=meta.join_tokens,
+            slots=dict(Counter(owners_of(meta.table))), moves=meta.last_move,
+        )  # fmt: skip
+
+    def _schedule_next(self, awaiting: tuple[Waiting, ...]) -> None:
+        if awaiting != self._awaiting:
+            self._awaiting, self._quick_s = awaiting, QUICK_S
+        self._schedule(self._quick_s if awaiting else 2 * ROUND_S)
+        self._quick_s = min(2 * self._quick_s, 2 * ROUND_S)
+
+    def _send(self, kind: Msg, body_for: Callable[[int], bytes]) -> None:
+        for node, connection in self._links.items():
+            if not connection.paused:
+                connection.send(kind, 0, self._round, body_for(node))
+
+
+def _encode_for(steps: Steps, node: int) -> bytes:
+    """Encode the steps with only this node's transfers. Release 0.5.0 cannot decode the reason ``unreached``."""
+    return encode(replace(steps, transfers=tuple(each for each in steps.transfers if each.source == node)))
+
+
+def _log_groups(before: Layout, after: Layout) -> None:
+    earlier = {each.group: each for each in before.groups}
+    for group in after.groups:
+        old = earlier.get(group.group, group)
+        if group.group not in earlier:
+            log.info("added a group", extra={"group": group.group, "voters": list(group.voters)})
+        for node in sorted(group.newcomers.keys() - old.newcomers.keys()):
+            log.info("wanting a replica", extra={"group": group.group, "peer": node})
+        for node in sorted(group.withdrawing.keys() - old.withdrawing.keys()):
+            log.info("withdrawing a replica", extra={"group": group.group, "peer": node})
+        if group.index != old.index:
+            log.info("recorded the voters", extra={"group": group.group, "voters": list(group.voters)})
+
+
+def _log_nodes(before: Layout, after: Layout) -> None:
+    for node in before.nodes:
+        if after.is_removed(node.node):
+            log.info("a node has left the cluster", extra={"peer": node.node})
+    states = {node.node: node.state for node in before.nodes}
+    for node in after.nodes:
+        if node.state != states.get(node.node):
+            log.info("a node has a new state", extra={"peer": node.node, "state": node.state})

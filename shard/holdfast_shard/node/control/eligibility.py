@@ -1,0 +1,184 @@
+"""The rule for whether a node may lead a group: the routers reach the node, and its replica has caught up.
+
+Each node applies the rule to itself, and reports the result to the controller and to its peers. A node is ready if it
+may lead all groups in which it votes.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections import Counter
+from collections.abc import Callable, Collection, Mapping
+from functools import partial
+from itertools import chain
+from typing import Final
+
+import msgspec
+
+from holdfast.protocol.errors import BadMessage
+from holdfast.protocol.frames import UNREADABLE, decoder, encode
+from holdfast.protocol.levels import DISTRIBUTED
+from holdfast.protocol.messages import Msg
+from holdfast.protocol.stream import Connection
+from holdfast_shard.raft.elections import LAGGING_ENTRIES
+from holdfast_shard.raft.replica import Replica
+
+REFRESH_S: Final = 0.5
+"""The interval at which a node checks whether it has a change to send to its peers."""
+UNREACHED_S: Final = 5.0
+"""The time for which a node must lack most routers before it hands over its groups. A router that starts or fails does
+not connect to or disconnect from all nodes at the same moment."""
+LOST_ROUTER_S: Final = 2.5
+"""The time for which a router that has disconnected still counts for readiness. If it has failed, the peers report that
+meanwhile. Each node would otherwise conclude that it alone has lost the router."""
+STALE_DNS_S: Final = 40.0
+"""The time after its start for which a node waits for a single router. A name server may repeat the node's previous
+address for 30 s."""
+
+log = logging.getLogger("holdfast.node")
+
+
+class PeerState(msgspec.Struct, frozen=True):
+    """The body of ELIGIBILITY."""
+
+    routers: tuple[str, ...] = ()
+    """The identities of the routers that reach the sender directly."""
+    with_leader: tuple[int, ...] = ()
+    """The groups in which the sender leads, or is in contact with the leader."""
+    may_lead: tuple[int, ...] = ()
+    """The groups that the sender may lead."""
+
+
+_decode_peer_state: Final = decoder(PeerState)
+
+
+def why_unreached(own: Collection[str], peers: Collection[Collection[str]], *, is_starting: bool) -> str:
+    """Compare a node's routers with those of each peer. Return why they are too few, or an empty string.
+
+    Half as many as any peer has are enough, because a router can send through another node. A node that is starting
+    also waits for a router that has only one node left, which a rolling restart would stop next.
+    """
+    most = max(map(len, peers), default=0)
+    if 2 * len(own) < most:
+        return f"is reached by {len(own)} of {most} routers"
+    if is_starting and any(nodes == 1 and router not in own for router, nodes in Counter(chain(*peers)).items()):
+        return "is waiting for a router that reaches only one other node"
+    return ""
+
+
+def leader_commit(replica: Replica) -> int | None:
+    """Return the leader's commit index, or None if the replica is not in contact with a leader."""
+    if replica.ready:
+        return replica.commit_index
+    leader = replica.leader
+    if leader is None or leader == replica.me or not replica.reachable(leader):
+        return None
+    return replica.follower.leader_commit if replica.follower.leader_term == replica.term else None
+
+
+def has_applied(replica: Replica, index: int) -> bool:
+    """Return whether the replica may vote, and has caught up to a commit index of its current leader."""
+    # A new leader's commit index is too low until it has committed an entry of its own term.
+    applied = replica.applied_index
+    return replica.may_vote and applied >= index and replica.log.term_at(applied) == replica.term
+
+
+class Eligibility:
+    """Applies the rule to this node, and exchanges the results with its peers. Peers of earlier releases send none.
+
+    ``routers`` returns the routers that reach this node directly. Each reason is a phrase that follows the node's name.
+    """
+
+    def __init__(
+        self, replicas: Mapping[int, Replica], routers: Callable[[], Collection[str]], now: Callable[[], float]
+    ) -> None:
+        self._replicas = replicas
+        self._routers = routers
+        self._now = now
+        self._started_at = self._reached_at = now()
+        self._recent_routers: dict[str, float] = {}
+        """The time at which each router was last seen connected, for ``LOST_ROUTER_S``."""
+        self._links: dict[int, Connection] = {}
+        self._sent: dict[int, PeerState] = {}
+        self._peers: dict[int, PeerState] = {}
+        self.must_hand_over = False
+        """Whether this node has lacked most routers for ``UNREACHED_S``."""
+
+    @property
+    def uptime_s(self) -> float:
+        return self._now() - self._started_at
+
+    def why_unreached(self) -> str:
+        """Return why too few routers reach this node, or an empty string."""
+        own = {*self._routers(), *self._recent_routers}
+        return self._compare_routers(own, is_starting=self.uptime_s < STALE_DNS_S)
+
+    def obstacles(self) -> dict[int, str]:
+        """Return for each group why this node may not lead it, or an empty string if it may."""
+        unreached = self.why_unreached()
+        return {group: unreached or _why_behind(replica) for group, replica in self._replicas.items()}
+
+    def peer_may_lead(self, peer: int, group: int) -> bool:
+        return peer not in self._peers or group in self._peers[peer].may_lead
+
+    def groups_with_leader(self) -> set[int]:
+        """Return the groups in which this node or one of its peers is in contact with a leader."""
+        return {group for state in (self._own_state(), *self._peers.values()) for group in state.with_leader}
+
+    def add_peer(self, peer: int, connection: Connection, level: int) -> None:
+        """Use a new connection. The state precedes all Raft messages, so a peer that has caught up has received it."""
+        self.remove_peer(peer)
+        if level >= DISTRIBUTED:
+            self._links[peer] = connection
+            connection.receivers[Msg.ELIGIBILITY] = partial(self._on_state, peer, connection)
+            self._publish()
+
+    def remove_peer(self, peer: int) -> None:
+        for by_peer in (self._links, self._sent, self._peers):
+            by_peer.pop(peer, None)
+
+    async def run(self) -> None:
+        """Keep the peers and ``must_hand_over`` up to date until the task is cancelled."""
+        while True:
+            now, routers = self._now(), self._routers()
+            recent = {router: at for router, at in self._recent_routers.items() if now - at < LOST_ROUTER_S}
+            self._recent_routers = recent | dict.fromkeys(routers, now)
+            why = self._compare_routers(routers, is_starting=False)
+            if not why:
+                self._reached_at, self.must_hand_over = now, False
+            elif not self.must_hand_over and now - self._reached_at >= UNREACHED_S:
+                self.must_hand_over = True
+                log.warning("routers do not reach this node", extra={"why": f"the node {why}"})
+            self._publish()
+            await asyncio.sleep(REFRESH_S)
+
+    def _compare_routers(self, own: Collection[str], *, is_starting: bool) -> str:
+        peers = [state.routers for state in self._peers.values()]
+        return why_unreached(own, peers, is_starting=is_starting)
+
+    def _own_state(self) -> PeerState:
+        return PeerState(
+            tuple(sorted(self._routers())),
+            tuple(group for group, replica in self._replicas.items() if leader_commit(replica) is not None),
+            tuple(group for group, obstacle in self.obstacles().items() if not obstacle),
+        )
+
+    def _publish(self) -> None:
+        state = self._own_state()
+        for peer, connection in self._links.items():
+            if self._sent.get(peer) != state:
+                self._sent[peer] = state
+                connection.send(Msg.ELIGIBILITY, 0, 0, encode(state))
+
+    def _on_state(self, peer: int, connection: Connection, _group: int, _request: int, body: bytes) -> None:
+        if self._links.get(peer) is connection:
+            try:
+                self._peers[peer] = _decode_peer_state(body)
+            except UNREADABLE as error:
+                connection.abort(BadMessage(f"the peer sent an invalid ELIGIBILITY message: {error}"))
+
+
+def _why_behind(replica: Replica) -> str:
+    commit = leader_commit(replica)
+    return "" if commit is not None and has_applied(replica, commit - LAGGING_ENTRIES) else "is catching up"

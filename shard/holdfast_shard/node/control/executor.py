@@ -1,0 +1,253 @@
+"""A node's side of the controller: it reports the node's state and executes the steps that concern the node."""
+
+from __future__ import annotations
+
+import logging
+from collections import deque
+from collections.abc import Callable
+from functools import partial
+from itertools import islice
+from math import inf
+from statistics import median_low
+from typing import Final, get_args
+
+from msgspec.structs import replace
+
+from holdfast.protocol.frames import Kind, Options, encode
+from holdfast.protocol.levels import HARDENED
+from holdfast.protocol.messages import Msg
+from holdfast.protocol.stream import Connection
+from holdfast_shard.machine import LockMachine
+from holdfast_shard.machine.move_records import EndOldClaims, MoveResult, MoveStatus
+from holdfast_shard.node.engine_loop import EngineLoop
+from holdfast_shard.node.keeper import ReplicaKeeper
+from holdfast_shard.node.serving.requests import GroupRequest, internal_request
+from holdfast_shard.raft import Replica
+
+from .eligibility import Eligibility
+from .messages import (
+    Configure,
+    History,
+    MoveReply,
+    MoveRequest,
+    NodeReport,
+    Reason,
+    ReplicaReport,
+    Steps,
+    Transfer,
+    decode_move_request,
+    decode_steps,
+)
+
+WINDOW_S: Final = 3.0
+"""The time that a reported median covers."""
+SLACK_S: Final = 0.5
+"""The amount by which the window may be shorter, because it begins and ends at a survey."""
+SAMPLES_MIN: Final = 3
+"""The number of samples that a median needs, so that one slow sync of an idle node means nothing."""
+VERDICT_KEPT_S: Final = 5.0
+"""The time for which a node still counts as slow if it receives nothing from a controller."""
+
+log = logging.getLogger("holdfast.node")
+
+
+class RecentMedian:
+    """The median of the samples that were added to ``recent`` within the last ``WINDOW_S``.
+
+    The samples have no timestamps, which would cost time in every turn. They are dated by the calls of :meth:`read`.
+    """
+
+    def __init__(self, recent: deque[float]) -> None:
+        self._recent = recent
+        self._count = 0
+        self._read_at = self._since = -inf
+        self._batches: deque[tuple[float, list[float]]] = deque()
+
+    def read(self, count: int, now: float) -> float | None:
+        """Return the median, or None if it is not known yet. ``count`` is the number of samples ever added."""
+        if now - self._read_at > WINDOW_S:
+            self._since = now  # The new samples may be of any age.
+        else:
+            self._batches.append((now, list(islice(reversed(self._recent), count - self._count))))
+        self._count, self._read_at = count, now
+        while self._batches and now - self._batches[0][0] > WINDOW_S - SLACK_S:
+            self._batches.popleft()
+        samples = [sample for _, batch in self._batches for sample in batch]
+        is_known = now - self._since >= WINDOW_S - SLACK_S and len(samples) >= SAMPLES_MIN
+        return median_low(samples) if is_known else None
+
+
+class StepExecutor:
+    """Serves the controller, which may run on this node or on another."""
+
+    def __init__(
+        self,
+        node: int,
+        engine: EngineLoop,
+        keeper: ReplicaKeeper,
+        now: Callable[[], float],
+        *,
+        keeps_leaders: bool,
+        eligibility: Eligibility | None = None,
+        zone: str = "",
+    ) -> None:
+        self._node = node
+        self._engine = engine
+        self._keeper = keeper
+        self._eligibility = eligibility or Eligibility(engine.host.replicas, set, now)
+        self._zone = zone
+        self._now = now
+        self.keeps_leaders = keeps_leaders
+        self._syncs = RecentMedian(engine.recent_syncs)
+        self._lateness = RecentMedian(engine.recent_lateness)
+        self.connected_at: dict[int, float] = {}
+        """The time at which each connected peer connected. The node maintains it."""
+        self._slow = ""
+        self._history = History()
+        self._heard_at = -inf
+        self.knows_layout = False
+        """Whether the node has acted on a layout as new as a controller's, at some time since it started."""
+        self.transfers: dict[Reason, int] = dict.fromkeys(get_args(Reason), 0)
+        """The number of transfers that this node has started for the controller."""
+
+    @property
+    def slow(self) -> str:
+        """The measurement for which the controller counts this node as slow, or an empty string."""
+        return self._slow if self._now() - self._heard_at < VERDICT_KEPT_S else ""
+
+    def serve(self, connection: Connection) -> None:
+        """Handle the controller's messages on a connection from the meta group's leader."""
+        connection.receivers[Msg.SURVEY] = partial(self._on_survey, connection)
+        connection.receivers[Msg.STEPS] = self._on_steps
+        connection.receivers[Msg.MOVE] = partial(self._on_move, connection)
+
+    def _on_survey(self, connection: Connection, _group: int, request: int, _body: bytes) -> None:
+        connection.send(Msg.SURVEY, 0, request, encode(self.report()))
+
+    def _on_steps(self, _group: int, _request: int, body: bytes) -> None:
+        self.execute(decode_steps(body))
+
+    def _on_move(self, connection: Connection, _group: int, request: int, body: bytes) -> None:
+        connection.send(Msg.MOVE, 0, request, encode(self.serve_move(decode_move_request(body))))
+
+    def serve_move(self, request: MoveRequest) -> MoveReply:
+        """Propose the step of a move, if there is one, and return the group's status before it."""
+        machine, status = self._engine.machines.get(request.group), self._move_status(request.group)
+        if status is None or not isinstance(machine, LockMachine):
+            return MoveReply()
+        if request.step:
+            body = internal_request(Kind.MOVE, [Options(change=request.step)])
+            self._engine.services[request.group].write(GroupRequest(None, 0, body))
+            self._engine.wake()
+        return MoveReply(status, machine.exported if request.wants_export else b"")
+
+    def _move_status(self, group: int) -> MoveStatus | None:
+        replica, machine = self._changeable(group), self._engine.machines.get(group)
+        if replica is None or not isinstance(machine, LockMachine):
+            return None
+        return machine.move_status(machine.reading_ms(replica.elapsed_ms(self._now())))
+
+    def report(self) -> NodeReport:
+        now, engine, obstacles = self._now(), self._engine, self._eligibility.obstacles()
+        return NodeReport(
+            tuple(
+                _report_of(
+                    replica, self._move_status(group), obstacles[group], may_always_vote=engine.may_always_vote(replica)
+                )
+                for group, replica in engine.host.replicas.items()
+            ),
+            {peer: now - at for peer, at in self.connected_at.items()},
+            self._syncs.read(sum(engine.syncs.counts), now),
+            self._lateness.read(engine.timer_calls, now),
+            self.keeps_leaders,
+            self._keeper.version,
+            zone=self._zone,
+            identity=self._keeper.identity,
+            unreached=self._eligibility.why_unreached(),
+            must_hand_over=self._eligibility.must_hand_over,
+        )
+
+    def history(self) -> History:
+        """Return the history as of now."""
+        passed_s = self._now() - self._heard_at
+        return History(
+            {node: age_s + passed_s for node, age_s in self._history.slow_s.items()},
+            {group: age_s + passed_s for group, age_s in self._history.moved_s.items()},
+        )
+
+    def execute(self, steps: Steps) -> None:
+        slow = steps.slow.get(self._node, "")
+        if slow and self._node not in self._history.slow_s:
+            log.warning("this node is slow", extra={"why": slow})
+        self._slow, self._history, self._heard_at = slow, steps.history, self._now()
+        if not self.knows_layout and self._keeper.version >= steps.layout_version:
+            self.knows_layout = True
+            self._engine.wake()
+        for group, nodes in steps.learners.items():
+            self._set_learners(group, nodes)
+        for step in steps.configures:
+            self._configure(step)
+        for group, move in steps.claims_to_end.items():
+            self.serve_move(MoveRequest(group, encode(EndOldClaims(move))))
+        for transfer in steps.transfers:
+            if self.is_current(transfer):
+                extra = {"group": transfer.group, "target": transfer.target, "reason": transfer.reason}
+                log.info("transferring leadership", extra=extra)
+                self.transfers[transfer.reason] += 1
+                self._engine.transfer(transfer.group, transfer.target)
+
+    def _set_learners(self, group: int, nodes: tuple[int, ...]) -> None:
+        replica = self._changeable(group)
+        if replica is not None:
+            before = set(replica.learners)
+            self._engine.set_learners(group, nodes)
+            for node in sorted(replica.learners.keys() - before):
+                log.info("adding a learner", extra={"group": group, "learner": node})
+
+    def _configure(self, step: Configure) -> None:
+        """Append a CONFIG entry if that is possible now. Otherwise the controller sees no change and asks again."""
+        if self._changeable(step.group) is not None:
+            extra = {"group": step.group, "voters": list(step.voters), "layout": step.version}
+            if why := self._engine.configure(step.group, step.present_index, step.voters, step.version):
+                log.debug("cannot change the voters now", extra={**extra, "why": why})
+            else:
+                log.info("changing the voters", extra=extra)
+
+    def _changeable(self, group: int) -> Replica | None:
+        """Return the group's replica if it leads, and the group is at a level at which members and slots may change."""
+        replica = self._engine.host.replicas.get(group)
+        if replica is None or not replica.ready or self._engine.machines[group].level < HARDENED:
+            return None
+        return replica
+
+    def is_current(self, transfer: Transfer) -> bool:
+        """Return whether the transfer is this node's, and the situation for which it was chosen still exists."""
+        replica = self._engine.host.replicas.get(transfer.group)
+        if replica is None or transfer.source != self._node or (self.keeps_leaders and transfer.reason != "membership"):
+            return False
+        return replica.proposes and replica.term == transfer.term and transfer.target in _streaming(replica)
+
+
+def _report_of(replica: Replica, moves: MoveStatus | None, obstacle: str, *, may_always_vote: bool) -> ReplicaReport:
+    return ReplicaReport(
+        replica.group,
+        replica.term,
+        replica.commit_index,
+        replica.applied_index,
+        replica.may_vote and replica.is_voter,
+        replica.ready,
+        _streaming(replica),
+        replica.config_index,
+        replica.committed_config if replica.has_state else None,
+        dict(replica.learners),
+        moves and replace(moves, last=MoveResult()),
+        may_always_vote,
+        obstacle,
+    )
+
+
+def _streaming(replica: Replica) -> tuple[int, ...]:
+    replication = replica.replication
+    return tuple(
+        peer for peer in replica.peers if replica.leading and replica.reachable(peer) and replication.sent(peer)
+    )

@@ -1,0 +1,293 @@
+"""Chooses the controller's leadership transfers from the reports of the nodes. It reads no clock and keeps no state."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Collection, Iterator, Mapping
+from math import inf
+from statistics import median
+from typing import Final
+
+from holdfast_shard.raft.elections import LAGGING_ENTRIES
+
+from .messages import History, NodeReport, Reason, ReplicaReport, Steps, Transfer
+
+SLOW_S: Final = 0.025
+SLOW_FACTOR: Final = 4
+"""A slow node's median exceeds both ``SLOW_S`` and this multiple of the other nodes' median."""
+CONNECTED_S: Final = 10.0
+"""The time for which a node must have been connected to a leader before it takes over from that leader."""
+RECOVERED_S: Final = 60.0
+"""The time after which a node that was slow may take over again."""
+MOVE_EVERY_S: Final = 60.0
+"""The shortest time between two moves of one group for balance."""
+
+
+def choose_steps(
+    reports: Mapping[int, NodeReport],
+    history: History,
+    late: Collection[int] = (),
+    changing: Collection[int] = (),
+    preferred: Collection[int] = (),
+    drained: Collection[int] = (),
+    since_fault_s: float = inf,
+) -> Steps:
+    """Return transfers that relieve unreached and slow nodes, or else fill the leader zone, or else spread leaders.
+
+    ``late`` names the nodes whose reports are from an earlier round. They may have stopped, so they take over nothing.
+    ``changing`` names the groups whose voters are changing. They do not move for balance, because a new leader would
+    send its learners another snapshot. ``preferred`` names the nodes in the leader zone. ``drained`` names
+    the groups that should have no slots, which balance ignores. While ``since_fault_s`` is below ``CONNECTED_S``, only
+    unreached and slow nodes hand over, because holders may need the rest of their leases to get past the fault.
+    """
+    slow = find_slow(reports)
+    slow_s = {node: age_s for node, age_s in history.slow_s.items() if age_s < RECOVERED_S} | dict.fromkeys(slow, 0.0)
+    moved_s = {group: age_s for group, age_s in history.moved_s.items() if age_s < MOVE_EVERY_S}
+    plan = _Plan(reports, slow_s, moved_s, late, changing, preferred)
+    plan.leave_unreached()
+    plan.relieve(slow, _outliers({node: report.sync_s for node, report in reports.items()}))
+    is_calm = since_fault_s >= CONNECTED_S
+    if is_calm and not plan.transfers:
+        plan.attract()
+    if is_calm and not plan.transfers:
+        plan.balance(drained)
+    moved_s |= {each.group: 0.0 for each in plan.transfers if each.reason == "balance"}
+    return Steps(tuple(plan.transfers), slow, tuple(plan.waiting), History(slow_s, moved_s))
+
+
+def replicas_by_group(reports: Mapping[int, NodeReport]) -> dict[int, dict[int, ReplicaReport]]:
+    """Return the reported replicas by group and node."""
+    replicas: dict[int, dict[int, ReplicaReport]] = {}
+    for node, report in sorted(reports.items()):
+        for replica in report.replicas:
+            replicas.setdefault(replica.group, {})[node] = replica
+    return replicas
+
+
+def find_leaders(replicas: Mapping[int, Mapping[int, ReplicaReport]]) -> dict[int, int]:
+    """Return the newest leader of each group, in order of group, unless one of its voters is in a later term.
+
+    The terms of other replicas mean nothing. A removed voter keeps the term of its last campaign, and the leader learns
+    of that term only once the controller has made that node a learner.
+    """
+    leaders = {}
+    for group, of_group in sorted(replicas.items()):
+        term, node = max(((each.term, node) for node, each in of_group.items() if each.leads), default=(0, 0))
+        if node:
+            committed = of_group[node].committed
+            voters = of_group.keys() & committed.voters if committed else of_group.keys()
+            if all(of_group[voter].term <= term for voter in voters):
+                leaders[group] = node
+    return leaders
+
+
+def find_slow(reports: Mapping[int, NodeReport]) -> dict[int, str]:
+    """Return the slow nodes, each with its measurement. Load that slows all nodes alike makes none of them slow."""
+    measures = {
+        "its event loop runs {:.0f} ms late": {node: report.late_s for node, report in reports.items()},
+        "its syncs take {:.0f} ms": {node: report.sync_s for node, report in reports.items()},
+    }
+    slow = {}
+    # A slow sync also delays the event loop, so the text about syncs takes precedence.
+    for text, values in measures.items():
+        for node, (own, usual) in _outliers(values).items():
+            slow[node] = f"{text.format(1000 * own)}, against {1000 * usual:.1f} ms on the other nodes"
+    return slow
+
+
+def _outliers(values: Mapping[int, float | None]) -> dict[int, tuple[float, float]]:
+    """Return the nodes that are slow by one measurement, each with its value and the median of the other nodes."""
+    found = {}
+    for node, own in sorted(values.items()):
+        others = [value for other, value in values.items() if other != node and value is not None]
+        if own is not None and others and own > max(SLOW_S, SLOW_FACTOR * median(others)):
+            found[node] = own, median(others)
+    return found
+
+
+class _Plan:
+    """The leaders as they will be after the transfers that have been chosen so far."""
+
+    def __init__(
+        self,
+        reports: Mapping[int, NodeReport],
+        slow_s: Mapping[int, float],
+        moved_s: Mapping[int, float],
+        late: Collection[int],
+        changing: Collection[int],
+        preferred: Collection[int],
+    ) -> None:
+        self._reports = {node: report for node, report in sorted(reports.items()) if not report.keeps_leaders}
+        self._slow_s = slow_s
+        self._moved_s = moved_s
+        self._late = late
+        self._changing = changing
+        self._preferred = preferred
+        self._replicas = replicas_by_group(self._reports)
+        self._led: dict[int, list[int]] = {node: [] for node in self._reports}
+        for group, leader in find_leaders(self._replicas).items():
+            self._led[leader].append(group)
+        self.transfers: list[Transfer] = []
+        self.waiting: list[str] = []
+
+    def leave_unreached(self) -> None:
+        """Move all groups off the nodes that the routers do not reach."""
+        for source, report in self._reports.items():
+            for group in list(self._led[source]) if report.must_hand_over else ():
+                self._hand_over(group, source, "unreached")
+
+    def relieve(self, slow: Collection[int], slow_disks: Collection[int]) -> None:
+        """Move all groups off the slow nodes. The meta group has the lowest number, so it moves first."""
+        for source in sorted(self._led.keys() & set(slow)):
+            for group in list(self._led[source]):
+                if source not in slow_disks and self.is_overloaded(group):
+                    self.waiting.append(
+                        f"group {group} stays on the slow node {source}, because most of its nodes have been slow"
+                        f" within the last {RECOVERED_S:.0f} s"
+                    )
+                else:
+                    self._hand_over(group, source, "slow")
+
+    def _hand_over(self, group: int, source: int, reason: Reason) -> None:
+        obstacles = {node: self.obstacle(group, source, node) for node in self._followers(group, source)}
+        targets = [node for node, obstacle in obstacles.items() if not obstacle]
+        if targets:
+            inside = [node for node in targets if node in self._preferred]
+            self._move(group, source, min(inside or targets, key=self._load), reason)
+        else:
+            why = ", and ".join(obstacles.values()) or "no other node can take it over"
+            self.waiting.append(f"group {group} should leave the {reason} node {source}, but {why}")
+
+    def is_overloaded(self, group: int) -> bool:
+        """Return whether most nodes of the group have been slow, which suggests that the load itself makes them slow.
+
+        Further moves would then gather all groups on the one node that has not been slow yet.
+        """
+        nodes = self._replicas[group].keys()
+        return 2 * len(nodes & self._slow_s.keys()) > len(nodes)
+
+    def attract(self) -> None:
+        """Move groups into the leader zone. Each node takes part in at most one transfer."""
+        busy: set[int] = set()
+        for source in sorted(self._led.keys() - self._preferred) if self._preferred else ():
+            for group in self._movable(source):
+                inside = [node for node in self._followers(group, source) if node in self._preferred]
+                obstacles = {node: self.obstacle(group, source, node) for node in inside}
+                targets = [node for node in inside if not obstacles[node] and node not in busy]
+                if targets:
+                    target = min(targets, key=self._load)
+                    self._move(group, source, target, "zone")
+                    busy.add(target)
+                    break
+                if inside and all(obstacles.values()):
+                    why = ", and ".join(obstacles.values())
+                    self.waiting.append(f"group {group} should move into the leader zone, but {why}")
+
+    def balance(self, ignored: Collection[int]) -> None:
+        """Move groups towards nodes that lead at least two fewer. Each node takes part in at most one transfer."""
+        self._led = {node: [group for group in led if group not in ignored] for node, led in self._led.items()}
+        # A group that moved now could not move again when a node that has just connected becomes eligible.
+        newcomer = next(self._newcomers(), "")
+        busy: set[int] = set()
+        for source in sorted(self._led, key=self._load, reverse=True):
+            step = None if newcomer or source in busy else self._step_from(source, busy)
+            if step is not None:
+                self._move(*step, "balance")
+                busy.update(step[1:])
+        if not self.transfers:
+            for source in self._led:
+                self._explain(source, newcomer)
+
+    def obstacle(self, group: int, source: int, target: int) -> str:
+        """Return why ``target`` cannot take the group over from ``source``, or an empty string if it can."""
+        leader, follower = self._replicas[group][source], self._replicas[group][target]
+        connected_s = self._reports[source].connected_s.get(target)
+        if target in self._slow_s:
+            return f"node {target} has been slow within the last {RECOVERED_S:.0f} s"
+        if connected_s is None or target in self._late:
+            return f"node {target} does not respond"
+        if connected_s < CONNECTED_S:
+            return _just_connected(target)
+        return why_not_successor(target, follower, leader)
+
+    def _step_from(self, source: int, busy: Collection[int]) -> tuple[int, int, int] | None:
+        """Return the next (group, source, target) that helps to relieve ``source`` of one group.
+
+        If the nodes with few groups share none with ``source``, a chain of transfers is needed. The search finds the
+        shortest chain and returns its last transfer, which makes room for the one before it.
+        """
+        queue, seen = deque([source]), {source, *busy}
+        while queue:
+            node = queue.popleft()
+            moves = [
+                (group, target)
+                for group in self._movable(node)
+                if group not in self._moved_s
+                for target in self._alternatives(group, node)
+                if target not in seen and not self.obstacle(group, node, target)
+            ]
+            for group, target in sorted(moves, key=lambda move: self._load(move[1])):
+                if self._load(target) <= self._load(source) - 2:
+                    return group, node, target
+                if target not in seen:
+                    seen.add(target)
+                    queue.append(target)
+        return None
+
+    def _explain(self, source: int, newcomer: str) -> None:
+        """Note why ``source`` keeps its groups although another member of one of them leads at least two fewer."""
+        for group in self._movable(source):
+            for target in self._alternatives(group, source):
+                if self._load(target) <= self._load(source) - 2:
+                    moved = f"the group has moved within the last {MOVE_EVERY_S:.0f} s"
+                    why = self.obstacle(group, source, target) or newcomer or moved
+                    self.waiting.append(f"group {group} should move from node {source} to node {target}, but {why}")
+                    return
+
+    def _newcomers(self) -> Iterator[str]:
+        """Yield a text for each node whose connections are all new. One unstable link does not make a newcomer."""
+        for node, report in self._reports.items():
+            if report.connected_s and max(report.connected_s.values()) < CONNECTED_S:
+                yield _just_connected(node)
+
+    def _movable(self, node: int) -> list[int]:
+        """Return the node's groups that balance may consider.
+
+        The meta group comes last, because moving it takes little load away and restarts the controller.
+        """
+        return [group for group in reversed(self._led[node]) if group not in self._changing]
+
+    def _alternatives(self, group: int, leader: int) -> list[int]:
+        """Return the followers to which balance may move a group. It never takes one out of the leader zone."""
+        is_inside = leader in self._preferred
+        return [node for node in self._followers(group, leader) if node in self._preferred or not is_inside]
+
+    def _followers(self, group: int, leader: int) -> list[int]:
+        return [node for node in self._replicas[group] if node != leader]
+
+    def _load(self, node: int) -> int:
+        return len(self._led[node])
+
+    def _move(self, group: int, source: int, target: int, reason: Reason) -> None:
+        self.transfers.append(Transfer(group, self._replicas[group][source].term, source, target, reason))
+        self._led[source].remove(group)
+        self._led[target].append(group)
+
+
+def why_not_successor(node: int, follower: ReplicaReport, leader: ReplicaReport) -> str:
+    """Return why a node may not take a group over, or an empty string if it may.
+
+    The leader's report must confirm the node's own result, because a follower may not know how far it is behind.
+    """
+    if follower.obstacle:
+        return f"node {node} {follower.obstacle}"
+    return "" if node in leader.streaming and has_caught_up(follower, leader) else f"node {node} is catching up"
+
+
+def has_caught_up(follower: ReplicaReport, leader: ReplicaReport) -> bool:
+    """Return whether the follower could win an election and then serve requests without a noticeable delay."""
+    return follower.votes and follower.term == leader.term and leader.commit - follower.applied <= LAGGING_ENTRIES
+
+
+def _just_connected(node: int) -> str:
+    return f"node {node} has been connected for less than {CONNECTED_S:.0f} s"

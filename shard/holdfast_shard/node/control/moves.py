@@ -1,0 +1,247 @@
+"""The controller's part in moving slots: it carries out one move after the other (level 5 and later).
+
+Each step follows from the open move in the meta group and from the status of the two groups, so a new controller
+continues a move at any point.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Awaitable, Callable, Mapping
+from contextlib import suppress
+from math import inf
+from typing import Final
+
+from msgspec.structs import replace
+
+from holdfast.protocol.admin.cluster import Waiting
+from holdfast.protocol.frames import Kind, Options, encode
+from holdfast.protocol.limits import MOVE_PAUSE_MS_MAX
+from holdfast.protocol.messages import owners_of
+from holdfast_shard.machine import MetaMachine
+from holdfast_shard.machine.meta_state.slot_moves import Move, MoveEnd
+from holdfast_shard.machine.move_records import MoveStatus, Obstacle
+from holdfast_shard.node.serving.requests import internal_request
+
+from .messages import MoveReply, MoveRequest
+from .slot_plan import SlotPlan, Step, next_step
+
+RETRY_SLOT_S: Final = 60.0
+"""The time after which a slot that could not move is tried again."""
+POLL_S: Final = 0.002
+"""The time from a step to the first look at its result. It grows by half with each further look."""
+POLL_MAX_S: Final = 0.02
+UNREACHED_POLL_MAX_S: Final = 0.2
+"""The longest time between two looks while the leader of the source or the target is not reached."""
+REPEAT_S: Final = 0.5
+"""The time after which a step or record that has had no effect is sent again."""
+IMPORT_BYTES_PER_S: Final = 50_000
+"""The slowest rate at which a leader is assumed to replicate an import. It delays a repetition to that leader."""
+PAUSE_ROUND_TRIPS: Final = 4
+"""The round trips that are added to a pause: its commit, the commit of a release, the status and the export step."""
+REST_FACTOR: Final = 3
+"""The time between two moves, as a multiple of the time that the last one took. Callers have the nodes meanwhile."""
+REST_MAX_S: Final = 0.25
+"""The longest such time. A move that took longer was mostly waiting."""
+TABLE_SPREAD_S: Final = 1.0
+"""The time that routers get to learn a new slot table before the claims of release 0.4.0 are ended."""
+
+log = logging.getLogger("holdfast.node")
+
+
+class SlotMover:
+    """Moves slots while this node leads the meta group. Create one for each such period.
+
+    ``ask`` sends a request to a node and returns its reply, or None if there is none. ``propose`` writes a group
+    request to the meta group. ``on_rest`` is called when no further move is possible for now.
+    """
+
+    def __init__(
+        self,
+        meta: MetaMachine,
+        *,
+        ask: Callable[[int, MoveRequest], Awaitable[MoveReply | None]],
+        propose: Callable[[bytes], None],
+        on_rest: Callable[[], None],
+        now: Callable[[], float],
+    ) -> None:
+        self._meta = meta
+        self._ask_node = ask
+        self._propose = propose
+        self._on_rest = on_rest
+        self._now = now
+        self._task: asyncio.Task[None] | None = None
+        self._applied = asyncio.Event()
+        self._leaders: Mapping[int, int] = {}
+        self._statuses: dict[int, MoveStatus] = {}
+        """The last status of each group whose leader is reached."""
+        self._stayed: dict[int, tuple[float, Obstacle]] = {}
+        """The slots that could not move, each with the time of the attempt."""
+        self._claims_seen: dict[tuple[int, int], float] = {}
+        """The time at which each (group, finished move) was first seen to have old claims to end."""
+        self._round_trip_s = 0.0
+        self._export = 0, b""
+        """The number of a move, and its export."""
+        self.held_until = -inf
+        """The time until which no further move begins."""
+
+    @property
+    def is_moving(self) -> bool:
+        return self._task is not None
+
+    @property
+    def is_held(self) -> bool:
+        return self._now() < self.held_until
+
+    def after_turn(self) -> None:
+        """Take note that the meta group has applied entries."""
+        self._applied.set()
+
+    def close(self) -> None:
+        if self._task is not None:
+            self._task.cancel()
+
+    def review(
+        self, leaders: Mapping[int, int], statuses: Mapping[int, MoveStatus], round_trip_s: float = 0.0
+    ) -> list[Waiting]:
+        """Take the result of a survey, and start moving if that is possible. Return why the slots are not as wanted."""
+        self._leaders, self._statuses, self._round_trip_s = leaders, dict(statuses), round_trip_s
+        if not self._meta.layout.wanted_groups:
+            return []
+        plan, move = self._plan(), self._meta.move
+        if self._task is None and (move or self._choose(plan)):
+            self._task = asyncio.create_task(self._run(), name="move slots")
+            self._task.add_done_callback(self._finished)
+        return self._explain(move, plan.waiting())
+
+    def _explain(self, move: Move | None, waiting: list[Waiting]) -> list[Waiting]:
+        if move is None:
+            held = [Waiting(each.group, "catching_up", "slots wait for a backup to finish") for each in waiting[:1]]
+            return held if self.is_held else waiting
+        what = f"the move of slots from group {move.source} to group {move.target}"
+        for group in (move.source, move.target):
+            if group not in self._statuses:
+                return [Waiting(group, "no_leader", f"group {group} needs a leader to finish {what}")]
+        return waiting or [Waiting(move.source, "catching_up", f"{what} is not finished yet")]
+
+    def claims_to_end(self) -> dict[int, int]:
+        """Return the groups that should now end their old claims, each with the finished move that requires it."""
+        now, move = self._now(), self._meta.move
+        due = [(group, each.claims_to_end) for group, each in self._statuses.items() if each.claims_to_end]
+        finished = [pair for pair in due if move is None or pair[1] < move.number]
+        self._claims_seen = {pair: self._claims_seen.get(pair, now) for pair in finished}
+        return dict(pair for pair, seen_at in self._claims_seen.items() if now - seen_at >= TABLE_SPREAD_S)
+
+    def _plan(self) -> SlotPlan:
+        meta, now = self._meta, self._now()
+        self._stayed = {slot: tried for slot, tried in self._stayed.items() if now - tried[0] < RETRY_SLOT_S}
+        stayed = {slot: obstacle for slot, (_, obstacle) in self._stayed.items()}
+        return SlotPlan(meta.layout, owners_of(meta.table), self._statuses, stayed, meta.quota_shares.is_supplied)
+
+    def _choose(self, plan: SlotPlan) -> Move | None:
+        return None if self.is_held else plan.choose(self._meta.last_move + 1)
+
+    async def _run(self) -> None:
+        meta = self._meta
+        while move := meta.move or self._choose(self._plan()):
+            if meta.move is None:
+                await self._record(move)
+                continue
+            began = self._now()
+            _log("moving slots", move, move.slots)
+            end = await self._carry_out(move)
+            while meta.move == move:
+                await self._record(end)
+            _log("moved slots", move, end.slots)
+            await asyncio.sleep(min(REST_FACTOR * (self._now() - began), REST_MAX_S))
+
+    def _finished(self, task: asyncio.Task[None]) -> None:
+        self._task = None
+        if not task.cancelled():
+            task.result()  # An error goes to the event loop's handler, and the next review continues the move.
+            self._on_rest()
+
+    async def _record(self, record: Move | MoveEnd) -> None:
+        """Propose a record to the meta group, and wait for some time until the open move has changed."""
+        before = self._meta.move
+        self._propose(internal_request(Kind.MOVE, [Options(change=encode(record))]))
+        with suppress(TimeoutError):
+            async with asyncio.timeout(REPEAT_S + self._round_trip_s):
+                while self._meta.move == before:
+                    self._applied.clear()
+                    await self._applied.wait()
+
+    async def _carry_out(self, move: Move) -> MoveEnd:
+        """Send the steps of the open move to its groups, and return the record that ends it."""
+        sent: tuple[Step, int | None] | None = None
+        repeat_at, delay_s = -inf, POLL_S
+        logged: set[str] = set()
+        while True:
+            source, target = await asyncio.gather(self._status_of(move.source), self._status_of(move.target))
+            self._note_progress(move, source, target, logged)
+            step = self._next_step(move, source, target)
+            if isinstance(step, MoveEnd):
+                return step
+            group = move.target if step == "import" else move.source
+            leader = self._leaders.get(group)
+            if step is not None and group in self._statuses and ((step, leader) != sent or self._now() >= repeat_at):
+                body = await self._export_of(move) if step == "import" else encode(step)
+                is_proposed = (await self._ask(MoveRequest(group, body))).status is not None
+                copy_s = len(body) // IMPORT_BYTES_PER_S if is_proposed else 0
+                sent, repeat_at, delay_s = (step, leader), self._now() + REPEAT_S + self._round_trip_s + copy_s, POLL_S
+            await asyncio.sleep(delay_s)
+            delay_s = min(1.5 * delay_s, POLL_MAX_S if source and target else UNREACHED_POLL_MAX_S)
+
+    def _next_step(self, move: Move, source: MoveStatus | None, target: MoveStatus | None) -> Step | None:
+        """Choose the next step so that the pause still lasts when the export step reaches a distant source."""
+        layout, round_trip_ms = self._meta.layout, int(1000 * self._round_trip_s)
+        pause_ms = min(layout.pause_ms + PAUSE_ROUND_TRIPS * round_trip_ms, MOVE_PAUSE_MS_MAX)
+        if source is not None:
+            # A step that followed the next status would arrive two round trips after this status was taken.
+            source = replace(source, pause_left_ms=source.pause_left_ms - 2 * round_trip_ms)
+        return next_step(move, replace(layout, pause_ms=pause_ms), source, target)
+
+    def _note_progress(
+        self, move: Move, source: MoveStatus | None, target: MoveStatus | None, logged: set[str]
+    ) -> None:
+        """Log each step once when its result shows, and remember the slots that have stayed."""
+        reached = {}
+        if source is not None and source.paused == move.number:
+            reached["paused slots"] = move.slots
+        if source is not None and source.last.move == move.number:
+            reached["exported slots"] = source.last.slots
+            for slot, obstacle in source.last.stayed.items():
+                if obstacle in ("pinned", "too_large"):
+                    self._stayed[slot] = self._now(), obstacle
+        if target is not None and target.last.move == move.number:
+            reached["imported slots"] = target.last.slots
+        for event, slots in reached.items():
+            if event not in logged:
+                logged.add(event)
+                _log(event, move, slots)
+
+    async def _export_of(self, move: Move) -> bytes:
+        """Fetch the move's export once, and return it. Return no bytes if the source does not respond."""
+        if self._export[0] != move.number:
+            reply = await self._ask(MoveRequest(move.source, wants_export=True))
+            if reply.status is None or reply.status.last.move != move.number:
+                return b""
+            self._export = move.number, reply.exported
+        return self._export[1]
+
+    async def _status_of(self, group: int) -> MoveStatus | None:
+        return (await self._ask(MoveRequest(group))).status
+
+    async def _ask(self, request: MoveRequest) -> MoveReply:
+        leader = self._leaders.get(request.group)
+        reply = (None if leader is None else await self._ask_node(leader, request)) or MoveReply()
+        if reply.status is None:
+            self._statuses.pop(request.group, None)
+        else:
+            self._statuses[request.group] = reply.status
+        return reply
+
+
+def _log(event: str, move: Move, slots: tuple[int, ...]) -> None:
+    log.info(event, extra={"move": move.number, "source": move.source, "target": move.target, "slots": list(slots)})

@@ -1,0 +1,203 @@
+"""Chooses the nodes that should have the replicas of each group. It reads no clock and keeps no state.
+
+The voters of a group are spread over regions, then over zones, and then evenly over nodes. The choice starts from the
+one that the layout records and changes as little as possible, so it stays the same while the controller carries it out.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Collection, Iterable, Mapping
+from functools import partial
+from itertools import combinations, takewhile
+from typing import Final
+
+from msgspec.structs import replace
+
+from holdfast.protocol.layout import GroupLayout, Layout, meta_replicas
+from holdfast.protocol.zones import region_of
+from holdfast_shard.machine import META_GROUP
+
+MOVES_MAX: Final = 16
+"""The number of changing groups up to which further replicas begin to move for a better spread."""
+
+_Crowding = tuple[int, int]
+_Move = tuple[GroupLayout, int, int]
+"""A group, the node that gives up its replica, and the node that gets one."""
+
+
+def wanted_size(layout: Layout, group: int) -> int:
+    """Return the number of voters that a group should have."""
+    return meta_replicas(len(layout.staying)) if group == META_GROUP else layout.replicas
+
+
+def place(
+    layout: Layout, up: Collection[int], down: Collection[int], leaders: Mapping[int, int], new: Iterable[int] = ()
+) -> dict[int, set[int]]:
+    """Return the voters that each group should have. A group gets fewer than it wants if too few nodes are up.
+
+    Only a node that is ``up`` becomes a newcomer, and only for one that is ``down`` is a choice taken back. A node that
+    is in neither collection has not responded yet, although other nodes are connected to it. ``new``
+    names the groups that are about to be added.
+    """
+    layout = replace(layout, groups=(*layout.groups, *(GroupLayout(group, ()) for group in new)))
+    placement = _Placement(layout, up, down, leaders)
+    for group in layout.groups:
+        placement.resize(group, wanted_size(layout, group.group))
+    placement.spread_out()
+    if all(node in up for node in layout.staying):
+        placement.even_out()
+    return placement.wanted
+
+
+class _Placement:
+    def __init__(self, layout: Layout, up: Collection[int], down: Collection[int], leaders: Mapping[int, int]) -> None:
+        self._groups = layout.groups
+        self._staying = set(layout.staying)
+        self._zones = {each.node: each.zone or f"node {each.node}" for each in layout.nodes}
+        self._regions = {node: region_of(zone) for node, zone in self._zones.items()}
+        self._up = up
+        self._down = down
+        self._leaders = leaders
+        self.wanted: dict[int, set[int]] = {}
+        self._load: Counter[int] = Counter()
+        """The number of working groups that want each node."""
+        self._working = range(META_GROUP + 1, layout.lock_groups + 1)
+        """The groups that should have slots. The meta group and drained groups cause little work."""
+        for group in layout.groups:
+            self.wanted[group.group] = set()
+            for node in group.wanted & self._staying:
+                if node in group.voters or node not in down:
+                    self._add(group, node)
+
+    def resize(self, group: GroupLayout, size: int) -> None:
+        """Add or drop nodes until the group has this size, or else the highest odd size that is possible."""
+        wanted = self.wanted[group.group]
+        while len(wanted) < size and (candidates := self._candidates(group)):
+            self._add(group, min(candidates, key=partial(self._cost_of_adding, group)))
+        self._replace_unreachable(group)
+        while len(wanted) > size:
+            self._drop(group, max(wanted, key=partial(self._gain_of_dropping, group)))
+        # A fourth voter lets a group survive no more failures than three do, so it is added only as a replacement.
+        newcomers = wanted.difference(group.voters)
+        if len(wanted) % 2 == 0 and len(wanted) > len(group.voters):
+            self._drop(group, max(newcomers, key=partial(self._gain_of_dropping, group)))
+        if not wanted:
+            wanted.update(group.voters)
+
+    def spread_out(self) -> None:
+        """Move replicas away from regions and zones in which their groups have too many."""
+        room = self._room_for_moves()
+        least = {size: self._least_crowding(size) for size in set(map(len, self.wanted.values()))}
+        for group in self._groups:
+            wanted = self.wanted[group.group]
+            while room > 0 and self._crowding(wanted) > least[len(wanted)] and (move := self._spreading_move(group)):
+                self._move(*move)
+                room -= 1
+
+    def _least_crowding(self, size: int) -> _Crowding:
+        """Return the best crowding that this many of the nodes that are up can have."""
+        chosen: set[int] = set()
+        while len(chosen) < size and (others := self._staying.intersection(self._up) - chosen):
+            chosen.add(min(sorted(others), key=lambda node: self._crowding([*chosen, node])))
+        return self._crowding(chosen)
+
+    def _spreading_move(self, group: GroupLayout) -> _Move | None:
+        """Return the move that lowers a group's crowding most. The voters that stay must be up."""
+        wanted = self.wanted[group.group]
+        options = [
+            (
+                self._crowding([*(wanted - {source}), target]),
+                self._load[target] - self._load[source],
+                self._cost_of_moving(source, target, group),
+                source,
+                target,
+            )
+            for source in wanted
+            if all(node in self._up for node in wanted - {source})
+            for target in self._staying.intersection(self._up) - wanted
+        ]
+        best = min(options, default=None)
+        return (group, best[-2], best[-1]) if best is not None and best[0] < self._crowding(wanted) else None
+
+    def even_out(self) -> None:
+        """Move replicas of lock groups to nodes that have at least two fewer, unless that adds to their crowding."""
+        for _ in range(self._room_for_moves()):
+            move = self._evening_move()
+            if move is None:
+                return
+            self._move(*move)
+
+    def _room_for_moves(self) -> int:
+        return MOVES_MAX - sum(self.wanted[group.group] != set(group.voters) for group in self._groups)
+
+    def _evening_move(self) -> _Move | None:
+        nodes = sorted(self._staying, key=lambda node: (self._load[node], node))
+        for source in takewhile(lambda node: self._has_room(node, nodes[0]), reversed(nodes)):
+            held = [each for each in self._groups if each.group in self._working and source in self.wanted[each.group]]
+            for target in takewhile(partial(self._has_room, source), nodes):
+                groups = [each for each in held if self._may_move(each, source, target)]
+                if groups:
+                    return min(groups, key=partial(self._cost_of_moving, source, target)), source, target
+        return None
+
+    def _has_room(self, source: int, target: int) -> bool:
+        return self._load[target] <= self._load[source] - 2
+
+    def _may_move(self, group: GroupLayout, source: int, target: int) -> bool:
+        wanted = self.wanted[group.group]
+        return target not in wanted and self._crowding([*(wanted - {source}), target]) <= self._crowding(wanted)
+
+    def _crowding(self, nodes: Iterable[int]) -> _Crowding:
+        """Return how many pairs of the nodes share a region, and how many share a zone. Fewer is better."""
+        regions = zones = 0
+        for first, second in combinations(nodes, 2):
+            regions += self._regions[first] == self._regions[second]
+            zones += self._zones[first] == self._zones[second]
+        return regions, zones
+
+    def _cost_of_moving(self, source: int, target: int, group: GroupLayout) -> tuple[int, ...]:
+        """Prefer a move that needs no further copy, then a group with few changes, then one that keeps its leader."""
+        copies = (target not in group.voters) - (source not in group.voters)
+        changes = len(self.wanted[group.group].difference(group.voters))
+        return copies, changes, source == self._leaders.get(group.group)
+
+    def _candidates(self, group: GroupLayout) -> list[int]:
+        others = self._staying - self.wanted[group.group]
+        return [node for node in others if node in self._up or node in group.voters]
+
+    def _replace_unreachable(self, group: GroupLayout) -> None:
+        """Keep a voter that was to be removed, if another one has gone down since. That one is removed instead."""
+        wanted = self.wanted[group.group]
+        spare = [node for node in group.voters if node not in wanted and node in self._staying and node in self._up]
+        for kept, dropped in zip(spare, sorted(wanted.intersection(self._down)), strict=False):
+            self._move(group, dropped, kept)
+
+    def _cost_of_adding(self, group: GroupLayout, node: int) -> tuple[int, ...]:
+        crowding = self._crowding([*self.wanted[group.group], node])
+        return (
+            node not in self._up,
+            node not in group.voters,
+            *crowding,
+            self._load[node],
+            not group.includes(node),
+            node,
+        )
+
+    def _gain_of_dropping(self, group: GroupLayout, node: int) -> tuple[int, ...]:
+        is_follower = node != self._leaders.get(group.group)
+        is_new = node not in group.wanted
+        relief = [-pairs for pairs in self._crowding(self.wanted[group.group] - {node})]
+        return node not in self._up, node not in group.voters, is_new, *relief, self._load[node], is_follower, node
+
+    def _move(self, group: GroupLayout, source: int, target: int) -> None:
+        self._drop(group, source)
+        self._add(group, target)
+
+    def _add(self, group: GroupLayout, node: int) -> None:
+        self.wanted[group.group].add(node)
+        self._load[node] += group.group in self._working
+
+    def _drop(self, group: GroupLayout, node: int) -> None:
+        self.wanted[group.group].remove(node)
+        self._load[node] -= group.group in self._working

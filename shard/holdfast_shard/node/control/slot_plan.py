@@ -1,0 +1,152 @@
+"""Chooses the next move of slots, and the next step of the open move. It reads no clock and keeps no state."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from functools import lru_cache
+from typing import Final, Literal
+
+from holdfast.protocol.admin.cluster import Waiting
+from holdfast.protocol.layout import Layout
+from holdfast.protocol.limits import MOVE_BYTES_MAX, MOVE_SLOT_ROWS_MAX, MOVE_SLOTS_MAX
+from holdfast_shard.formation import place_slots
+from holdfast_shard.machine.meta_state.slot_moves import Move, MoveEnd
+from holdfast_shard.machine.move_records import ExportSlots, MoveStatus, Obstacle, PauseSlots
+
+SUGGESTED_GROUPS_MAX: Final = 256
+"""The number of groups up to which slots follow the hash ring. A larger ring would take too long to compute."""
+EXPORT_MARGIN: Final = 0.2
+"""The part of the pause that is left when the source exports although some slots are still in use."""
+
+Step = PauseSlots | ExportSlots | Literal["import"] | MoveEnd
+
+
+def next_step(move: Move, layout: Layout, source: MoveStatus | None, target: MoveStatus | None) -> Step | None:
+    """Return the step that the open move needs now, if any. A status is None if that group's leader is not reached."""
+    number = move.number
+    if target is not None and target.last.move == number:
+        return MoveEnd(number, target.last.slots, target.last.held)
+    if source is None or source.last.move > number:
+        return None
+    if source.last.move == number:
+        return "import" if source.last.slots else MoveEnd(number)
+    if target is None:
+        # Exported slots would be unavailable until the target returns. An empty export ends the move instead.
+        return ExportSlots(number, ())
+    if source.paused != number:
+        return PauseSlots(number, move.slots, layout.pause_ms, layout.end_old_claims)
+    if source.busy and source.pause_left_ms > EXPORT_MARGIN * layout.pause_ms:
+        return None
+    return ExportSlots(number, move.slots, layout.end_old_claims)
+
+
+@lru_cache(maxsize=1)
+def _suggestions(groups: int) -> Sequence[int]:
+    return place_slots(range(1, groups + 1)) if groups <= SUGGESTED_GROUPS_MAX else ()
+
+
+class SlotPlan:
+    """The moves that are possible now.
+
+    ``owners`` has the group of each slot. ``statuses`` has the groups whose leaders are reached. ``stayed`` has the
+    slots that must not be tried again yet. ``is_supplied`` tells whether a group without slots has its quota shares.
+    """
+
+    def __init__(
+        self,
+        layout: Layout,
+        owners: Sequence[int],
+        statuses: Mapping[int, MoveStatus],
+        stayed: Mapping[int, Obstacle],
+        is_supplied: Callable[[int], bool],
+    ) -> None:
+        self._layout = layout
+        self._owners = owners
+        self._statuses = statuses
+        self._stayed = stayed
+        slots = Counter(owners)
+        wanted = layout.wanted_slots(slots)
+        self._surplus = {group: slots[group] - count for group, count in wanted.items() if slots[group] > count}
+        self._lack = {group: count - slots[group] for group, count in wanted.items() if slots[group] < count}
+        self._unready = dict(self._find_unready(slots, is_supplied))
+        """The groups that lack slots but cannot take any yet."""
+
+    def _find_unready(self, slots: Counter[int], is_supplied: Callable[[int], bool]) -> Iterator[tuple[int, Waiting]]:
+        """Yield each group that cannot take slots, with the reason.
+
+        A group gets its first slot only when all lower ones are ready, because a router that sees a group in the
+        slot table opens sessions in all lower ones.
+        """
+        lower: Waiting | None = None
+        for group in sorted(self._lack):
+            if lower is not None and not slots[group]:
+                yield group, lower
+                continue
+            if group >= len(self._layout.groups):
+                own = Waiting(group, "catching_up", f"group {group} has not been added yet")
+            elif group not in self._statuses:
+                own = Waiting(group, "no_leader", f"group {group} needs a leader to take slots")
+            elif not slots[group] and not is_supplied(group):
+                own = Waiting(group, "catching_up", f"group {group} is getting its quota shares")
+            else:
+                continue
+            yield group, own
+            if not slots[group]:
+                lower = own
+
+    def choose(self, number: int) -> Move | None:
+        """Return the next move. Slots that the hash ring gives to a group that lacks some go first."""
+        sources = {group for group in self._surplus if self._obstacle(group) is None}
+        targets = self._lack.keys() - self._unready.keys()
+        if not sources or not targets:
+            return None
+        ring = _suggestions(self._layout.wanted_groups) or self._owners
+        free = [slot for slot, owner in enumerate(self._owners) if owner in sources and slot not in self._stayed]
+        pairs = Counter((self._owners[slot], ring[slot]) for slot in free if ring[slot] in targets)
+        if pairs:
+            source, target = max(pairs, key=lambda pair: (min(pairs[pair], self._room(*pair)), pairs[pair]))
+            slots = [slot for slot in free if (self._owners[slot], ring[slot]) == (source, target)]
+        elif free:
+            source = max(sorted({self._owners[slot] for slot in free}), key=self._surplus.__getitem__)
+            target = max(sorted(targets), key=self._lack.__getitem__)
+            slots = sorted((slot for slot in free if self._owners[slot] == source), key=lambda at: ring[at] == source)
+        else:
+            return None
+        return Move(number, source, target, tuple(slots[: self._room(source, target)]))
+
+    def _room(self, source: int, target: int) -> int:
+        return min(self._surplus[source], self._lack[target], MOVE_SLOTS_MAX)
+
+    def _obstacle(self, group: int) -> Waiting | None:
+        """Return why a group cannot give up any slot, or None if it can."""
+        status = self._statuses.get(group)
+        if status is None:
+            return Waiting(group, "no_leader", f"group {group} needs a leader to give up slots")
+        if status.closed_ms:
+            return Waiting(group, "catching_up", f"group {group} keeps its slots while it is closed after the restore")
+        if status.old_claims and not self._layout.end_old_claims:
+            keys = ", ".join(sorted({key or f"of tenant {tenant}" for tenant, key in status.old_claims}))
+            return Waiting(
+                group,
+                "old_claims",
+                f"group {group} keeps its slots, because clients of release 0.4.0 have made claims there (API key "
+                f"{keys}): upgrade them and wait ten minutes, or pass --end-old-claims",
+            )
+        return None
+
+    def waiting(self) -> list[Waiting]:
+        """Return the reasons why the slots are not as wanted. There are none if they are."""
+        unready = [each for group, each in self._unready.items() if each.group == group]
+        return [*(self._obstacle(group) or self._progress(group) for group in sorted(self._surplus)), *unready]
+
+    def _progress(self, group: int) -> Waiting:
+        surplus = self._surplus[group]
+        need = f"group {group} has {surplus} {'slot' if surplus == 1 else 'slots'} left to give up"
+        reasons = {self._stayed.get(slot) for slot, owner in enumerate(self._owners) if owner == group}
+        if None in reasons:
+            return Waiting(group, "catching_up", need)
+        if "pinned" in reasons:
+            return Waiting(group, "pinned", f"{need}, but locks are held or awaited there; it retries every minute")
+        limit = f"{MOVE_SLOT_ROWS_MAX:,} marks and locks, or {MOVE_BYTES_MAX >> 20} MiB of them"
+        return Waiting(group, "too_large", f"{need}, but each has more than {limit}: remove some")

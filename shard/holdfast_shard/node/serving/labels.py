@@ -1,0 +1,34 @@
+"""Keeps labels out of a log below level 5 if their validity depends on the Python version.
+
+Current routers reject such labels too, but routers of earlier releases do not. A single log entry with such a label
+would stop every upgraded node.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+
+from holdfast.protocol.changes import decode_change
+from holdfast.protocol.errors import Code, InvalidArgument
+from holdfast.protocol.frames import UNREADABLE, decode_attributed
+from holdfast.protocol.levels import HARDENED
+from holdfast.protocol.messages import Refusal
+from holdfast.protocol.text.labels import check_undisputed
+
+
+def refusal_of_labels(group_request: bytes, level: int) -> Refusal | None:
+    """Return the rejection for a request to the meta group, or None if the leader may propose the request."""
+    if level >= HARDENED:
+        return None
+    try:
+        batches = decode_attributed(group_request)
+    except UNREADABLE:
+        return None
+    try:
+        for stamped in batches:
+            for options in stamped.batch.options.values():
+                with suppress(*UNREADABLE):  # not a tenant change, or invalid data that the state machine rejects
+                    check_undisputed(decode_change(options.change).action)
+    except InvalidArgument as error:
+        return Refusal(Code.INVALID, str(error))
+    return None

@@ -1,0 +1,1 @@
+"""A node's metrics, status and readiness probes."""

@@ -1,0 +1,184 @@
+"""Node metrics.
+
+Groups and tenants are used as labels. Lock names never are.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from typing import Final, Protocol
+
+from opentelemetry.metrics import Observation
+
+from holdfast.protocol.security.tls import Certificates
+from holdfast.servers.telemetry.histogram import Durations
+from holdfast.servers.telemetry.metrics import Instruments, Measured, Observe, single
+from holdfast_shard.machine import META_GROUP, Machine, MetaMachine
+from holdfast_shard.node.control.controller import Controller
+from holdfast_shard.node.control.executor import StepExecutor
+from holdfast_shard.node.environment import Clocks
+from holdfast_shard.node.leadership import LeadershipLog
+from holdfast_shard.node.serving.service import GroupService
+from holdfast_shard.raft import MultiRaftHost, Replica
+
+from .controller_metrics import create_controller_metrics
+from .tenant_metrics import TenantMetrics
+
+POINTS_MAX: Final = 10_000
+"""The maximum number of data points per instrument. It is far above the number of groups on a node."""
+DIGEST_BYTES: Final = 6
+"""The number of digest bytes that are exported as a metric value. A float can represent this many bytes exactly."""
+
+
+class Watched(Protocol):
+    """The attributes of the engine loop that the metrics read."""
+
+    host: MultiRaftHost
+    machines: dict[int, Machine]
+    services: dict[int, GroupService]
+    syncs: Durations
+
+    def with_state(self) -> dict[int, Replica]: ...
+
+
+class NodeMetrics:
+    """The metric instruments of a node. ``tls`` provides the certificates whose expiry is reported."""
+
+    def __init__(
+        self,
+        engine: Watched,
+        leadership: LeadershipLog,
+        clocks: Clocks,
+        tls: Certificates | None,
+        tenant_ids: Callable[[], Mapping[int, str]],
+        *,
+        controller: Controller,
+        executor: StepExecutor,
+    ) -> None:
+        self._engine = engine
+        self._leadership = leadership
+        self._clocks = clocks
+        self._shown: dict[int, Replica] = {}
+        self._commits: dict[int, Durations] = {}
+        self._leader_changes: dict[int, int] = {}
+        self._counts: dict[int, dict[str, int]] = {}
+        self._checkpoints: dict[int, dict[int, tuple[int, bytes]]] = {}
+        self._clock_ahead_s = 0.0
+        self._backed_up_s: list[float] = []
+        """The time of the last backup, if this node has a replica of the meta group."""
+        self.tenants = TenantMetrics(engine.services, self._led_term, tenant_ids)
+        self.instruments = Instruments("holdfast.node", POINTS_MAX, lambda: [tls], look=self._look)
+        self._create()
+        create_controller_metrics(self.instruments, controller, executor)
+        self.tenants.create(self.instruments)
+
+    def _led_term(self, group: int) -> int | None:
+        replica = self._engine.host.replicas[group]
+        return replica.term if replica.engine.leading else None
+
+    def _look(self) -> None:
+        """Copy the metric values that change with each log entry, and the set of replicas. This runs on the event loop,
+        and another thread reads the copies."""
+        self._shown = self._engine.with_state()
+        self._commits = {group: self._engine.services[group].commits for group in self._shown}
+        self._leader_changes = {group: self._leadership.changes.get(group, 0) for group in self._shown}
+        machines = {group: self._engine.machines[group] for group in self._shown}
+        self._counts = {group: machine.counts() for group, machine in machines.items()}
+        self._checkpoints = {
+            group: {1: (machine.digest_index, machine.digest), **machine.checkpoints}
+            for group, machine in machines.items()
+        }
+        self._clock_ahead_s = self._clocks.ahead_s()
+        meta = machines.get(META_GROUP)
+        self._backed_up_s = [meta.backed_up_ms / 1000] if isinstance(meta, MetaMachine) else []
+        self.tenants.collect()
+
+    def _create(self) -> None:
+        counter, gauge, histogram = self.instruments.counter, self.instruments.gauge, self.instruments.histogram
+        engine, replicas = self._engine, self._replicas
+        histogram("sync_seconds", lambda: [({}, engine.syncs)], "Time taken to write and sync the journal")
+        histogram(
+            "group.commit_seconds",
+            lambda: _by_group(self._commits),
+            "Time from proposing an entry on this node until a majority had it on disk",
+        )
+        histogram(
+            "group.apply_seconds",
+            lambda: _by_group({group: replica.applier.runs for group, replica in self._shown.items()}),
+            "Time taken to apply a batch of one or more entries",
+        )
+        gauge("group.leading", replicas(lambda one: one.engine.leading), "Whether this node leads the group")
+        gauge("group.ready", replicas(lambda one: one.ready), "Whether this node leads the group and serves requests")
+        counter(
+            "group.leader_changes",
+            lambda: (Observation(count, {"group": group}) for group, count in self._leader_changes.items()),
+            "Leader changes that this node has seen in the group",
+        )
+        gauge("group.members", replicas(lambda one: len(one.voters)), "Number of voting replicas in the group")
+        gauge(
+            "group.members_away",
+            replicas(lambda one: sum(not one.reachable(peer) for peer in one.peers)),
+            "Number of group members that are not connected to this node",
+        )
+        gauge(
+            "group.members_diverged",
+            replicas(lambda one: len(one.replication.diverged)),
+            "Number of members that have lost entries that they acknowledged to this leader",
+        )
+        gauge("group.committed_index", replicas(lambda one: one.commit_index), "Index of the last committed entry")
+        gauge("group.applied_index", replicas(lambda one: one.applied_index), "Index of the last applied entry")
+        gauge(
+            "group.durable_index",
+            replicas(lambda one: one.durability.index),
+            "Index of the last entry on this node's disk",
+        )
+        gauge(
+            "group.digest_index",
+            self._at_checkpoints(lambda index, _: index),
+            "Highest applied index that is a multiple of the `stride` (1 to 65,536)",
+        )
+        gauge(
+            "group.digest",
+            self._at_checkpoints(lambda _, digest: int.from_bytes(digest[:DIGEST_BYTES])),
+            "First 48 bits of the state digest at the digest index of the `stride`",
+        )
+        gauge("group.log_bytes", replicas(lambda one: one.log.size_bytes), "Size of the in-memory Raft log")
+        gauge("group.snapshot_bytes", replicas(_snapshot_bytes), "Size of the newest snapshot")
+        for name, kind in (
+            ("held", "Number of holds"),
+            ("waiters", "Number of waiters"),
+            ("sessions", "Number of sessions"),
+        ):
+            gauge(f"group.{name}", self._counted(name), kind)
+        gauge(
+            "clock.ahead_seconds",
+            single(lambda: self._clock_ahead_s),
+            "Offset of this node's clock from the median of all nodes, measured when they last connected",
+        )
+        gauge(
+            "last_backup_timestamp_seconds",
+            lambda: map(Observation, self._backed_up_s),
+            "Unix time at which the last backup of the running cluster was completed, or 0 if there was none",
+        )
+
+    def _replicas(self, value: Callable[[Replica], int]) -> Observe:
+        return lambda: (Observation(int(value(one)), {"group": group}) for group, one in self._shown.items())
+
+    def _at_checkpoints(self, value: Callable[[int, bytes], int]) -> Observe:
+        return lambda: (
+            Observation(value(*checkpoint), {"group": group, "stride": stride})
+            for group, checkpoints in self._checkpoints.items()
+            for stride, checkpoint in checkpoints.items()
+        )
+
+    def _counted(self, name: str) -> Observe:
+        return lambda: (Observation(counts[name], {"group": group}) for group, counts in self._counts.items())
+
+
+def _by_group(durations: Mapping[int, Durations]) -> Measured:
+    return [({"group": group}, each) for group, each in durations.items()]
+
+
+def _snapshot_bytes(replica: Replica) -> int:
+    snapshot = replica.compaction.snapshot
+    return snapshot.size if snapshot is not None else 0

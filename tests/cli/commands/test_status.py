@@ -1,0 +1,175 @@
+"""Tests how ``holdfast status`` reports unhealthy replicas and servers."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterator
+
+import pytest
+from msgspec.structs import replace
+
+from holdfast.cli.commands import status
+from holdfast.cli.program import run_program
+from holdfast.cluster import ClusterStatus, GroupStatus, NodeStatus
+from holdfast.cluster.status import RouterStatus
+
+
+def cluster(applied: int) -> ClusterStatus:
+    leader = GroupStatus(1, "leader", 1, 1, ready=True, commit=9, applied=9)
+    follower = GroupStatus(1, "follower", 1, 1, ready=False, commit=applied, applied=applied, digest_index=1)
+    nodes = [NodeStatus(1, up=True, groups=[leader]), NodeStatus(2, up=True, groups=[follower])]
+    return ClusterStatus(RouterStatus("a:1"), nodes, whole=True)
+
+
+@pytest.mark.parametrize(
+    ("applied", "code", "told"),
+    [
+        ([9], 0, ""),
+        ([5, 7, 9], 0, ""),
+        ([5, 7], 1, "node 2 lags in group 1: it has applied 7 of 9 entries"),
+        ([5], 1, "node 2 is stuck in group 1: it has applied 5 of 9 entries"),
+    ],
+)
+def test_replica_that_does_not_catch_up_is_reported(
+    applied: list[int], code: int, told: str, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
+) -> None:
+    def answers() -> Iterator[ClusterStatus]:
+        yield from map(cluster, applied)
+        while True:
+            yield cluster(applied[-1])
+
+    given = answers()
+    monkeypatch.setenv("HOLDFAST_URL", "holdfast://127.0.0.1:1")
+    monkeypatch.setenv("HOLDFAST_OPERATOR_KEY", f"hf_{'a' * 12}_{'b' * 43}")
+    monkeypatch.setattr(status, "fetch_status", lambda *_: next(given))
+    monkeypatch.setattr(status, "CATCH_UP_S", 0.1)
+    monkeypatch.setattr(status, "LOOK_AGAIN_S", 0.01)
+    assert run_program(["status"]) == code
+    assert told in capfd.readouterr().err
+
+
+def told_of(
+    given: ClusterStatus, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
+) -> tuple[int, str]:
+    monkeypatch.setenv("HOLDFAST_URL", "holdfast://127.0.0.1:1")
+    monkeypatch.setenv("HOLDFAST_OPERATOR_KEY", f"hf_{'a' * 12}_{'b' * 43}")
+    monkeypatch.setattr(status, "fetch_status", lambda *_: given)
+    monkeypatch.setattr(status, "CATCH_UP_S", 0)
+    return run_program(["status"]), capfd.readouterr().err
+
+
+@pytest.mark.parametrize(
+    ("changes", "told"),
+    [
+        ({"checkpoints": [(16, "a")]}, ""),
+        ({"checkpoints": [(32, "b")]}, ""),
+        ({"checkpoints": [(16, "b")]}, "group 1: nodes 1 and 2 differ at index 16"),
+        ({"members_diverged": [1]}, "node 1 has lost entries of group 1"),
+        ({"applied": 5}, "node 2 is stuck in group 1"),
+    ],
+)
+@pytest.mark.parametrize("led", [True, False])
+def test_replicas_are_compared_with_or_without_a_leader(
+    changes: dict[str, object], told: str, led: bool, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
+) -> None:
+    given = cluster(9)
+    first, second = (node.groups for node in given.nodes)
+    first[0] = replace(first[0], ready=led, checkpoints=[(16, "a")])
+    second[0] = replace(second[0], **changes)
+    code, said = told_of(given, monkeypatch, capfd)
+    assert code == (0 if led and not told else 1)
+    assert told in said
+
+
+@pytest.mark.parametrize(
+    ("field", "limit", "beyond", "told"),
+    [
+        ("sync_ms", (1, 100), (1, 101), "slow disk"),
+        ("loop_late_ms", (1, 250), (1, 251), "slow event loop"),
+        ("clock_ahead_s", -1, -1.1, "wrong clock: -1.1 s"),
+        ("certificates", {"a": time.time() + 31 * 86400}, {"a": time.time() + 29 * 86400}, "certificate that expires"),
+        ("certificates", {}, {"a": 0}, "certificate that expired on 1970-01-01"),
+    ],
+)
+def test_warnings_do_not_change_exit_code(
+    field: str,
+    limit: object,
+    beyond: object,
+    told: str,
+    monkeypatch: pytest.MonkeyPatch,
+    capfd: pytest.CaptureFixture[str],
+) -> None:
+    given = cluster(9)
+    setattr(given.nodes[1], field, limit)
+    assert told_of(given, monkeypatch, capfd) == (0, "")
+    setattr(given.nodes[1], field, beyond)
+    code, said = told_of(given, monkeypatch, capfd)
+    assert code == 0
+    assert f"warning: node 2 has a {told}" in said
+
+
+def test_group_without_responding_replica_is_reported(
+    monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
+) -> None:
+    given = cluster(9)
+    given.router.leaders = {"1": 1, "2": 0}
+    assert told_of(given, monkeypatch, capfd) == (1, "holdfast: group 2 has no ready leader\n")
+
+
+def test_leader_that_is_being_moved_is_no_problem(monkeypatch, capfd):
+    moving = cluster(9)
+    moving.nodes[0].groups[0].ready = False
+    assert told_of(moving, monkeypatch, capfd)[0] == 1
+    responses = iter([moving, cluster(9)])
+    monkeypatch.setattr(status, "fetch_status", lambda *_: next(responses))
+    assert run_program(["status"]) == 0
+
+
+def test_slow_node_is_a_warning_and_details_show_what_the_controller_waits_for(monkeypatch, capfd):
+    given = cluster(9)
+    given.nodes[0].slow = "its syncs take 200 ms"
+    given.nodes[1].controls, given.nodes[1].waiting = True, ["group 1 should leave the slow node 1"]
+    warning = "holdfast: warning: node 1 is slow and should lead no group: its syncs take 200 ms\n"
+    assert told_of(given, monkeypatch, capfd) == (0, warning)
+    run_program(["status", "--details"])
+    assert capfd.readouterr().out.splitlines()[-2:] == [
+        "The controller runs on node 2. Leaders: 1 on node 1, 0 on node 2.",
+        "Waiting: group 1 should leave the slow node 1.",
+    ]
+
+
+def test_piped_output_omits_details_unless_they_are_requested(
+    monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
+) -> None:
+    told_of(cluster(9), monkeypatch, capfd)
+    run_program(["status"])
+    assert [line.split()[0] for line in capfd.readouterr().out.splitlines()] == ["router", "group", "1", "1"]
+    run_program(["status", "--details"])
+    assert "leader changes" in capfd.readouterr().out
+
+
+def test_closed_group_of_a_restored_cluster_is_a_warning(
+    monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
+) -> None:
+    given = cluster(9)
+    given.nodes[0].groups[0].closed_ms = 41_200
+    code, told = told_of(given, monkeypatch, capfd)
+    assert code == 0
+    assert "group 1 was restored, and grants nothing for another 42 s" in told
+
+
+@pytest.mark.parametrize("own_voters", [[], [1], [1, 2]])
+def test_new_or_removed_replica_is_shown_as_a_non_voter_and_is_no_trouble(own_voters, monkeypatch, capfd):
+    given = cluster(0)
+    leader, other = (node.groups[0] for node in given.nodes)
+    leader.voters, other.voters = [1], own_voters
+    if not own_voters:
+        other.has_state, other.digest_index, other.digest = False, 0, "empty"
+    assert told_of(given, monkeypatch, capfd) == (0, "")
+    run_program(["status"])
+    assert "non-voter" in capfd.readouterr().out.splitlines()[-1]
+
+
+def test_zone_with_a_majority_is_a_warning(monkeypatch, capfd):
+    given = replace(cluster(9), zone_warnings=["zone a has most voters of group 1"])
+    assert told_of(given, monkeypatch, capfd) == (0, "holdfast: warning: zone a has most voters of group 1\n")

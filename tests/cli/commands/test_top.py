@@ -1,0 +1,27 @@
+"""Tests the output of ``holdfast top`` during an outage."""
+
+import socket
+
+import pytest
+from rich.console import Console
+
+from holdfast import admin
+from holdfast.cli.commands import contention
+from holdfast.cli.program import run_program
+from holdfast.protocol.admin.requests import ContendedList
+from tests.support.tenants import TENANT_KEY
+
+
+def test_router_that_never_responds_gives_timeout_message(monkeypatch, capfd):
+    monkeypatch.setitem(admin.connect.__kwdefaults__, "timeout", 0.05)
+    monkeypatch.setenv("HOLDFAST_API_KEY", TENANT_KEY)
+    with socket.create_server(("127.0.0.1", 0)) as silent:
+        monkeypatch.setenv("HOLDFAST_URL", f"holdfast://127.0.0.1:{silent.getsockname()[1]}")
+        assert run_program(["top"]) == 69
+    assert "timed out; the router may be cut off" in capfd.readouterr().err
+
+
+@pytest.mark.parametrize("trouble", ["", "no answer from group 1"])
+def test_top_claims_that_there_is_no_contention_only_if_all_groups_responded(trouble, capfd):
+    Console().print(contention._screen(ContendedList("shop", [], []), 0, trouble))
+    assert ("No client had to wait" in capfd.readouterr().out) == (not trouble)

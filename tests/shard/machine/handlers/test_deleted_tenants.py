@@ -1,0 +1,167 @@
+"""A deleted tenant gets no new grants, keeps its locks until their deadlines, and eventually leaves no rows."""
+
+from __future__ import annotations
+
+import msgspec
+import pytest
+
+from holdfast.protocol.changes import DeleteTenant, SuspendTenant
+from holdfast.protocol.frames import GONE, EventKind, Kind, Options, QuotaShare, Status, encode
+from holdfast.protocol.limits import CLIENT_IDLE_MS
+from holdfast.protocol.messages import GroupRecord
+from holdfast_shard.machine import LockMachine, build_entry
+from holdfast_shard.machine.meta_state.quota_shares import Report
+from tests.shard.machine import invariants
+from tests.shard.machine.driver import GENESIS, Client, Cluster, Op, frame, section
+from tests.shard.machine.meta_driver import Meta, create
+from tests.support.tenants import meta_of
+
+GROUP = GENESIS.group
+TENANT = 3
+
+
+def tell(cluster: Cluster, quota_share: QuotaShare) -> None:
+    cluster.entry(frame(0, section(0, 0, [Op(Kind.ALLOT, options=Options(quota_share=quota_share))])))
+
+
+def delete(cluster: Cluster, tenant: int = TENANT) -> None:
+    tell(cluster, QuotaShare(tenant, GONE, 0, 0, 0, 0, 0, 0))
+
+
+def restored(cluster: Cluster) -> LockMachine:
+    machine = LockMachine(GENESIS)
+    machine.restore(list(cluster.machine.export()))
+    assert machine.rows_digest() == cluster.machine.rows_digest()
+    return machine
+
+
+@pytest.fixture
+def acme(cluster: Cluster) -> Client:
+    return cluster.client(TENANT)
+
+
+def test_deleted_tenant_gets_no_grants_and_keeps_holds_until_deadline(cluster: Cluster, acme: Client) -> None:
+    lease = acme.open(b"s" * 16, ttl=5000)
+    acme.acquire("a", lease=lease)
+    token = acme.acquire("b", ttl=7000).token
+    cluster.client(TENANT).acquire("a", ttl=60_000, wait=60_000)
+    delete(cluster)
+    assert acme.acquire("c").status == Status.QUOTA_TTL
+    assert acme.cache("c").status == Status.QUOTA_TTL
+    assert acme.op(Kind.OPEN, options=Options(session=b"t" * 16)).status == Status.QUOTA_TTL
+    assert acme.acquire("c", lease=lease).status == Status.QUOTA_HELD
+    assert acme.keepalive(lease, ttl=60_000).deadline == 5000
+    assert acme.op(Kind.RENEW, "b", token=token, ttl=60_000).deadline == 7000
+    assert cluster.client(TENANT).number == 0, "nobody registers any more"
+    cluster.pass_time(5000)
+    assert [event.kind for event in cluster.take_events()] == [EventKind.LOST, EventKind.ENDED]
+    assert acme.check("b", token)
+    cluster.pass_time(2000)
+    assert not acme.check("b", token)
+    assert cluster.machine.counts()["held"] == 0
+
+
+def test_row_of_a_deleted_tenant_is_removed_ten_minutes_after_its_last_client_activity(
+    cluster: Cluster, acme: Client
+) -> None:
+    held = acme.acquire("a", ttl=5000, lock_delay_ms=60_000)
+    delete(cluster)
+    cluster.pass_time(CLIENT_IDLE_MS - 1)
+    acme.check("a", held.token)
+    acme.keepalive(1)
+    for _ in range(3):
+        machine = restored(cluster)
+        assert TENANT in cluster.machine.tenant_numbers()
+        cluster.pass_time(CLIENT_IDLE_MS - 1)
+        invariants.check(cluster.machine)
+        invariants.check(machine)
+    assert TENANT not in cluster.machine.tenant_numbers()
+    assert TENANT not in restored(cluster).tenant_numbers()
+    assert cluster.machine.counts()["clients"] == 0
+    assert TENANT not in cluster.machine._lock_table.sessions
+    assert cluster.machine.due_ms() is None
+
+
+def test_late_message_does_not_reset_or_revive_deleted_tenant(cluster: Cluster, acme: Client) -> None:
+    acme.acquire("a", ttl=1000)
+    cluster.pass_time(1000)
+    cluster.pass_time(CLIENT_IDLE_MS)
+    assert cluster.machine.counts()["clients"] == 0
+    delete(cluster)
+    tell(cluster, QuotaShare(TENANT, 7, 9, 9, 9))
+    delete(cluster)
+    row = cluster.machine._lock_table.tenants[TENANT]
+    assert (row.last_token, row.held_max, row.is_gone) == (1, 0, True)
+    cluster.pass_time(CLIENT_IDLE_MS)
+    assert TENANT not in cluster.machine.tenant_numbers()
+
+
+class World:
+    """The meta group, one lock group, and the messages between them."""
+
+    def __init__(self) -> None:
+        groups = tuple(GroupRecord(group, (1,)) for group in (0, GROUP))
+        self.meta = Meta(msgspec.structs.replace(meta_of(), groups=groups))
+        self.locks = Cluster()
+
+    def carry(self) -> None:
+        """Send the quota shares to the lock group, and its usage report back."""
+        for quota_share in list(self.meta.machine.quota_shares.unreported(GROUP)):
+            tell(self.locks, quota_share)
+        self.report(self.locks.machine.take_noteworthy())
+
+    def report(self, numbers: set[int]) -> None:
+        machine, quota_shares = self.locks.machine, self.meta.machine.quota_shares
+        uses = [use for use in map(machine.take_usage, sorted(numbers)) if quota_shares.is_news(GROUP, use)]
+        op = Op(Kind.REPORT, options=Options(change=encode(Report(GROUP, uses))))
+        entry = build_entry(1, 10, [frame(0, section(0, 0, [op]))])
+        self.meta.machine.apply(self.meta.machine.applied_index + 1, 1, entry)
+
+    def rows(self) -> tuple[int, int, int]:
+        snapshot = b"".join(self.locks.machine.export())
+        return len(self.locks.machine.tenant_numbers()), len(self.meta.machine.quota_shares.export()), len(snapshot)
+
+
+def test_created_and_deleted_tenants_leave_no_rows() -> None:
+    world = World()
+    world.carry()
+    before = world.rows()
+    for number in range(200):
+        tenant = world.meta.make(create(f"acme{number}")).tenant
+        assert tenant == 2 + number, "a number is given once"
+        world.carry()
+        if tenant not in (2, 3):  # these two already have quota shares in the group's genesis
+            client = world.locks.client(tenant)
+            client.open(b"s" * 16, ttl=1000)
+            assert client.acquire("a", ttl=1000).status == Status.OK
+        world.meta.make(SuspendTenant(f"acme{number}"))
+        world.meta.make(DeleteTenant(f"acme{number}"))
+        world.carry()
+        assert list(world.meta.machine.quota_shares.unreported(GROUP)) == []
+    world.locks.pass_time(1000)
+    world.locks.pass_time(CLIENT_IDLE_MS)
+    world.locks.pass_time(CLIENT_IDLE_MS)
+    tenants, shares, snapshot = world.rows()
+    assert (tenants, shares) == (before[0] - 2, before[1])
+    assert snapshot < before[2] + 64
+    assert world.locks.machine.take_noteworthy() == set()
+    assert world.locks.machine.counts()["clients"] == 0
+
+
+def test_row_recreated_by_late_message_is_reported_and_removed() -> None:
+    world = World()
+    tenant = world.meta.make(create()).tenant
+    world.carry()
+    world.meta.make(SuspendTenant("acme"))
+    world.meta.make(DeleteTenant("acme"))
+    world.carry()
+    world.locks.pass_time(CLIENT_IDLE_MS)
+    assert tenant not in world.locks.machine.tenant_numbers()
+    stranger = world.locks.client(tenant)
+    assert stranger.number == 1
+    world.report(set(world.locks.machine.tenant_numbers()))
+    world.carry()
+    for _ in range(2):
+        world.locks.pass_time(CLIENT_IDLE_MS)
+    assert tenant not in world.locks.machine.tenant_numbers()
+    assert list(world.meta.machine.quota_shares.unreported(GROUP)) == []

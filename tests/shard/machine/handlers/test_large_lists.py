@@ -1,0 +1,98 @@
+"""A page of a list costs the same however many names share its slot, and however many sessions the tenant has."""
+
+from __future__ import annotations
+
+from random import Random
+
+import msgspec
+import pytest
+
+from holdfast.protocol.frames import Kind, LockPage, Options, SessionPage
+from holdfast.protocol.limits import SESSION_ID_BYTES
+from holdfast_shard.machine import LockMachine
+from holdfast_shard.machine.table.sorted_keys import FEW, KeyOrder
+from tests.shard.machine.driver import GENESIS, Client, Cluster, Op
+
+
+def acquire_all(client: Client, names: list[str]) -> dict[str, int]:
+    tokens = {}
+    for at in range(0, len(names), 1000):
+        batch = names[at : at + 1000]
+        answers = client.batch([Op(Kind.ACQUIRE, 0, name, ttl=60_000) for name in batch])
+        tokens.update({name: answer.token for name, answer in zip(batch, answers, strict=True)})
+    return tokens
+
+
+def listed(client: Client, kind: Kind = Kind.LIST, prefix: str = "") -> tuple[list, int]:
+    """Return the names or session ids of all pages, and the number of rows that the tenant was charged for."""
+    found, rows, cursor = [], 0, ""
+    while True:
+        answer = client.look(kind, prefix, options=Options(cursor=cursor, limit=200))
+        rows += answer.token
+        if kind == Kind.LIST:
+            page = msgspec.convert(answer.detail, LockPage)
+            found += [view.name for view in page.locks]
+        else:
+            page = msgspec.convert(answer.detail, SessionPage)
+            found += [view.session for view in page.sessions]
+        cursor = page.cursor
+        if not cursor:
+            return found, rows
+
+
+@pytest.mark.parametrize("count", [1200, 6000])
+def test_list_under_one_tag_scans_each_name_a_few_times(count: int) -> None:
+    client = Cluster(LockMachine(GENESIS)).client()
+    names = [f"{{site}}/{number}" for number in Random(1).sample(range(count), count)]
+    acquire_all(client, names)
+    found, rows = listed(client)
+    assert found == sorted(names)
+    assert count <= rows < 5 * count
+
+
+def test_narrow_prefix_under_a_large_tag_scans_only_its_own_names() -> None:
+    client = Cluster(LockMachine(GENESIS)).client()
+    acquire_all(client, [f"{{site}}/{number}" for number in range(3000)])
+    found, rows = listed(client, prefix="{site}/123")
+    assert found == ["{site}/123", *(f"{{site}}/123{digit}" for digit in range(10))]
+    assert rows < 500
+
+
+def test_list_under_a_large_tag_follows_releases_and_a_restore_from_a_snapshot() -> None:
+    cluster = Cluster(LockMachine(GENESIS))
+    client = cluster.client()
+    tokens = acquire_all(client, [f"{{site}}/{number}" for number in range(2500)])
+    for step in range(3):
+        gone = list(tokens)[:800]
+        client.batch([Op(Kind.RELEASE, 0, name, token=tokens.pop(name)) for name in gone])
+        tokens |= acquire_all(client, [f"{{site}}/{step}/late"])
+        assert listed(client)[0] == sorted(tokens)
+        if step == 0:
+            cluster.restart()
+
+
+def test_list_of_many_sessions_scans_each_session_about_once() -> None:
+    cluster, rng = Cluster(LockMachine(GENESIS)), Random(2)
+    client = cluster.client()
+    ids = [rng.randbytes(SESSION_ID_BYTES) for _ in range(2000)]
+    client.batch([Op(Kind.OPEN, 0, ttl=60_000, options=Options(session=each)) for each in ids])
+    cluster.restart()
+    client.op(Kind.END, lease=1)
+    found, rows = listed(client, Kind.SESSIONS)
+    assert found == sorted(ids[1:])
+    assert len(found) <= rows < 2 * len(ids)
+
+
+def test_key_order_matches_a_table_that_grows_and_shrinks_past_its_thresholds() -> None:
+    order, table, rng = KeyOrder(), set(), Random(3)
+    for size in (8 * FEW, 3 * FEW, 9 * FEW, FEW + 1, 3 * FEW, FEW - 1, 2 * FEW, 0):
+        for key in sorted(table)[size // 2 :][: max(len(table) - size, 0)]:
+            table.remove(key)
+            order.removed(1, 0, table, key)
+        while len(table) < size:
+            table.add(key := rng.randbytes(8))
+            order.added(1, 0, table, key)
+        for lowest in (b"", rng.randbytes(8), max(table, default=b""), b"\xff" * 9):
+            keys, scanned = order.starting_at(1, 0, table, lowest)
+            assert list(keys) == sorted(key for key in table if key >= lowest)
+            assert scanned < 2 * FEW
