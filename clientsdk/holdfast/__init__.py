@@ -12,7 +12,6 @@ This module is the client for asyncio::
 from __future__ import annotations
 
 import logging
-from importlib import import_module
 from typing import TYPE_CHECKING
 
 # These two install import hooks: one selects compiled or plain modules, the other resolves released module names.
@@ -28,12 +27,13 @@ from holdfast._client.decorators import current_token as current_token
 from holdfast._client.info import HolderInfo, LockInfo, MarkInfo, SessionInfo
 from holdfast._client.lock import Lock, Semaphore
 from holdfast._client.recipes.claims import Claim
-from holdfast._client.recipes.election import Election, Leader, Leadership, Observing
+from holdfast._client.recipes.election import Election, Leadership, Observing
 from holdfast._client.recipes.lock_set import LockSet
 from holdfast._client.recipes.once import Once
 from holdfast._client.session import Session, SessionLoss
 from holdfast._client.signals import Signal
 from holdfast._client.watch import Watching
+from holdfast._steps.election import Leader
 from holdfast.errors import (
     AlreadyHeld,
     BadMessage,
@@ -125,10 +125,8 @@ else:
 
     def __getattr__(name: str) -> object:
         """Return a module by its released name, or ``__version__``, which is looked up lazily because that is slow."""
-        if f"holdfast.{name}" in _renamed.RENAMED:
-            return import_module(f"holdfast.{name}")
         if name != "__version__":
-            raise AttributeError(f"module 'holdfast' has no attribute {name!r}")
+            return _renamed.resolve_old_name(__name__, name)
         from holdfast.protocol.version import package_version  # noqa: PLC0415 - not a public name
 
         found = package_version()

@@ -55,8 +55,9 @@ from .node.environment import NodeEnvironment
 from .node.process import CONFIG, Node, listening_line
 from .node.telemetry.readiness import ReadyPort
 from .raft import LogDamaged
-from .raft.disk import DirectoryInUse, Disk, DiskError, DiskFull
-from .raft.journal import JournalDamaged, JournalFailed
+from .raft.disk import Disk
+from .raft.disk_errors import DirectoryInUse, DiskError, DiskFull, JournalFailed
+from .raft.recovery import JournalDamaged
 from .raft.snapshots import SnapshotDamaged
 from .replacement import replace_node
 

@@ -14,9 +14,8 @@ from bisect import bisect
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import closing, suppress
 from functools import partial
-from importlib import import_module
 from pathlib import Path
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 import msgspec
 from uhashring import HashRing
@@ -34,7 +33,8 @@ from holdfast.servers.formation import FormationError, FormationFile, check_unli
 
 from .machine import META_GROUP, Genesis
 from .machine.meta_state.quota_shares import first_shares
-from .raft.disk import Disk, DiskError, DiskFull, RealDisk
+from .raft.disk import Disk, RealDisk
+from .raft.disk_errors import DiskError, DiskFull
 from .raft.snapshots import groups_with_snapshots
 
 FORMATION_VERSION = 4
@@ -446,12 +446,3 @@ def pack_slots(groups: Sequence[int]) -> bytes:
 
 def unpack_slots(packed: bytes) -> tuple[int, ...]:
     return struct.unpack(f"<{SLOTS}H", packed)
-
-
-if not TYPE_CHECKING:
-
-    def __getattr__(name: str) -> object:
-        """Return the functions that release 0.4.0 defined here. Their present module imports this one."""
-        if name not in ("replace_node", "replaced_formation"):
-            raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-        return getattr(import_module("holdfast_shard.replacement"), name)

@@ -6,7 +6,7 @@ import pytest
 
 from holdfast.agent.idle import RELEASE_WITHIN_MS
 from holdfast.core.agent_hold import LOOK_LIMIT_MS, AgentHold
-from holdfast.core.lock import HELD, LOST
+from holdfast.core.grant import HELD, LOST
 from holdfast.errors import LockLost, Unavailable
 from holdfast.protocol.agent import AgentMsg
 from holdfast.protocol.errors import Code

@@ -6,7 +6,8 @@ import pytest
 
 from holdfast.core.agent_pool import LISTEN_AGAIN_MS
 from holdfast.core.call import Call
-from holdfast.core.lock import HELD, Hold
+from holdfast.core.grant import HELD
+from holdfast.core.lock import Hold
 from holdfast.errors import LockLost
 from holdfast.protocol.agent import AgentMsg, Listen, Look, Release
 from holdfast.protocol.frames import Kind, Options, Reason, encode

@@ -30,7 +30,7 @@ from holdfast_shard.machine import Genesis, LockMachine, MetaMachine, NewerRelea
 from holdfast_shard.machine.base import parse_entry
 from holdfast_shard.node.serving.service import read_group_request
 from holdfast_shard.raft import messages as peers
-from holdfast_shard.raft.disk import DiskError
+from holdfast_shard.raft.disk_errors import DiskError
 from holdfast_shard.raft.recovery import JournalDamaged, Recovery
 from holdfast_shard.raft.segments import (
     decode_checkpoint,

@@ -10,7 +10,7 @@ from holdfast.agent.locks import AdoptedLock, HeldLock, Holder, OwnLock
 from holdfast.core.agent_hold import AgentHold
 from holdfast.core.call import Call, Nobody
 from holdfast.core.delegated import DelegatedHold
-from holdfast.core.lock import HELD
+from holdfast.core.grant import HELD
 from holdfast.protocol.agent import Claim, ClaimedHold
 from holdfast.protocol.frames import Kind, Reason
 

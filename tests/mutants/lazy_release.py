@@ -1,6 +1,7 @@
 """Bugs in the release that waits for the next write to its group."""
 
-from holdfast.core.lock import Hold, LazyRelease
+from holdfast.core.grant import LazyRelease
+from holdfast.core.lock import Hold
 
 from .mutant import Mutant, Promise, Selection, Simulation, patch
 

@@ -2,7 +2,8 @@
 
 from holdfast.core.agent_hold import AgentHold
 from holdfast.core.duration import DurationLimit
-from holdfast.core.lock import HELD, Hold
+from holdfast.core.grant import HELD
+from holdfast.core.lock import Hold
 from tests.simulation.hung_holders import HANGS_FROM
 
 from .mutant import Mutant, Promise, Selection, Simulation, patch

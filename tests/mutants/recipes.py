@@ -8,17 +8,20 @@ from msgspec.structs import replace
 
 from holdfast._client import factories
 from holdfast._client.recipes import lock_set
-from holdfast._client.recipes.base import RecipeLock, WaitLimit, names_of
+from holdfast._client.recipes.base import RecipeLock
 from holdfast._client.recipes.claims import Claim
-from holdfast._client.recipes.election import Election, Leader, Leadership, Observing
+from holdfast._client.recipes.election import Election, Leadership, Observing
 from holdfast._client.recipes.lock_set import LockSet
 from holdfast._client.recipes.once import Once
 from holdfast._steps import claims, gate, once
+from holdfast._steps.base import WaitLimit, names_of
+from holdfast._steps.election import Leader
 from holdfast._steps.parallel import Attempt, Parallel, ask_each
 from holdfast.core.batch import NOBODY
 from holdfast.core.call import Answer
 from holdfast.core.finish import Finish
-from holdfast.core.lock import HELD, Hold
+from holdfast.core.grant import HELD
+from holdfast.core.lock import Hold
 from holdfast.protocol.frames import Kind, MarkKind, Mode, Options, Reason, Status
 
 from .mutant import Apply, Mutant, Promise, Selection, Simulation, patch, patches

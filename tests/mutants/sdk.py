@@ -15,8 +15,9 @@ from holdfast.core.batch import NOBODY, Batch
 from holdfast.core.call import Call
 from holdfast.core.channel import ReadChannel, WriteChannel
 from holdfast.core.client import ClientCore
+from holdfast.core.grant import State
 from holdfast.core.lease import GroupClient, Lease
-from holdfast.core.lock import Hold, PlainLease, State
+from holdfast.core.lock import Hold, PlainLease
 from holdfast.core.runtime import fail
 from holdfast.core.session import SessionCore, SessionPart
 from holdfast.errors import HoldfastError, LockTimeout

@@ -5,8 +5,8 @@ from __future__ import annotations
 from dataclasses import replace
 
 from holdfast_shard.raft import segments, snapshots
-from holdfast_shard.raft.disk import DiskError
-from holdfast_shard.raft.journal import Journal, JournalFailed
+from holdfast_shard.raft.disk_errors import DiskError, JournalFailed
+from holdfast_shard.raft.journal import Journal
 from holdfast_shard.raft.segments import KEPT, START, GroupLog, GroupSummary, Tombstone
 from holdfast_shard.raft.snapshots import Snapshot, SnapshotReceiver, SnapshotStore, SnapshotWriter
 from holdfast_shard.raft.voters import VoterList

@@ -5,10 +5,11 @@ from __future__ import annotations
 from holdfast_shard.raft import MultiRaftHost, VoterList
 from holdfast_shard.raft.compaction import Compaction, SnapshotTransfer
 from holdfast_shard.raft.elections import Elections
-from holdfast_shard.raft.journal import Journal, RecoveredGroup
+from holdfast_shard.raft.journal import Journal
 from holdfast_shard.raft.log import Log
 from holdfast_shard.raft.member import Member
 from holdfast_shard.raft.reconfiguration import Reconfiguration
+from holdfast_shard.raft.recovery import RecoveredGroup
 from holdfast_shard.raft.replica import Replica
 from holdfast_shard.raft.replication import Replication
 

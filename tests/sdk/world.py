@@ -17,7 +17,8 @@ from typing import Any
 import msgspec
 
 from holdfast.core.client import ClientCore
-from holdfast.core.lock import Hold, State
+from holdfast.core.grant import State
+from holdfast.core.lock import Hold
 from holdfast.core.session import SessionCore
 from holdfast.protocol.errors import Code
 from holdfast.protocol.frames import (

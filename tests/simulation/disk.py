@@ -11,7 +11,8 @@ import random
 from collections.abc import Callable, Sequence
 from typing import Final
 
-from holdfast_shard.raft.disk import TEMPORARY_SUFFIX, DirectoryInUse, DiskError, DiskFull
+from holdfast_shard.raft.disk import TEMPORARY_SUFFIX
+from holdfast_shard.raft.disk_errors import DirectoryInUse, DiskError, DiskFull
 
 SECTOR_BYTES: Final = 4096
 """The default sector size."""

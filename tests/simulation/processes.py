@@ -20,8 +20,8 @@ from holdfast_shard.node.cluster.joining import JoinSettings, join
 from holdfast_shard.node.environment import NodeEnvironment
 from holdfast_shard.node.process import Node
 from holdfast_shard.raft import LogDamaged, Replica, ReplicaConfig
-from holdfast_shard.raft.disk import DiskError
-from holdfast_shard.raft.journal import JournalDamaged, JournalFailed
+from holdfast_shard.raft.disk_errors import DiskError, JournalFailed
+from holdfast_shard.raft.recovery import JournalDamaged
 from holdfast_shard.raft.snapshots import SnapshotDamaged
 from tests.simulation.disk import SimDisk
 from tests.simulation.lines import HTTP_PORT, RESP_PORT

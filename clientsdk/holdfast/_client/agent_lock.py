@@ -9,7 +9,8 @@ from holdfast._client import lock
 from holdfast._client.base_lock import BaseLock
 from holdfast._transport.agent.aio import AgentTasks, LinkWithAgent, TaskHold
 from holdfast._util.clock import boottime_ms
-from holdfast.core.lock import IDLE, RELEASING, Hold
+from holdfast.core.grant import IDLE, RELEASING
+from holdfast.core.lock import Hold
 from holdfast.errors import HoldfastError, Unavailable
 from holdfast.protocol.frames import Mode
 from holdfast.protocol.limits import WAIT_MS_MAX

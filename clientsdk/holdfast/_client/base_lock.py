@@ -20,7 +20,8 @@ import msgspec
 from holdfast._util.arguments import Seconds, max_duration_ms_of, ttl_ms_of
 from holdfast._util.introspection import CallPath
 from holdfast.core.duration import DurationLimit
-from holdfast.core.lock import HELD, IDLE, LOST, RELEASING, Hold, SessionOfLocks
+from holdfast.core.grant import HELD, IDLE, LOST, RELEASING
+from holdfast.core.lock import Hold, SessionOfLocks
 from holdfast.core.runtime import Waiter
 from holdfast.errors import AlreadyHeld, InvalidArgument, LockLost, LockTimeout, NotHeld, OutcomeUnknown, Rejected
 from holdfast.protocol.frames import Kind, LockView, Mode, Options, Reason, Status

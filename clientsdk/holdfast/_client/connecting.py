@@ -24,16 +24,6 @@ from holdfast.protocol.security.tls import Trust
 
 # isort: split
 # This module is also ``holdfast.client``, from which released programs can import these names.
-from holdfast._client.info import LockInfo, SessionInfo  # noqa: F401 - released import path
-from holdfast._client.lock import Lock, Semaphore  # noqa: F401 - released import path
-from holdfast._client.recipes.claims import Claim  # noqa: F401 - released import path
-from holdfast._client.recipes.election import Election  # noqa: F401 - released import path
-from holdfast._client.recipes.lock_set import LockSet  # noqa: F401 - released import path
-from holdfast._client.recipes.once import Once  # noqa: F401 - released import path
-from holdfast._client.session import Session  # noqa: F401 - released import path
-from holdfast._client.watch import Watching  # noqa: F401 - released import path
-from holdfast.errors import HoldfastError, LockTimeout, NotHeld, Unavailable  # noqa: F401 - released import path
-from holdfast.protocol.frames import Reason  # noqa: F401 - released import path
 
 if TYPE_CHECKING:
     from holdfast.otel import Telemetry

@@ -13,7 +13,8 @@ from holdfast._transport.agent.aio import LinkWithAgent, TaskHold
 from holdfast._transport.base import Connector
 from holdfast.core.agent import AgentCore
 from holdfast.core.agent_hold import AgentHold
-from holdfast.core.lock import ASKED, HELD, WAITING, Hold
+from holdfast.core.grant import ASKED, HELD, WAITING
+from holdfast.core.lock import Hold
 from holdfast.errors import Deadlock, InvalidArgument, LockTimeout
 from holdfast.protocol.deadlocks import (
     REPORT_BYTES_MAX,

@@ -30,7 +30,8 @@ from holdfast._client.signals import Signal
 from holdfast._util import introspection
 from holdfast._util.arguments import Seconds, wait_ms_of_call
 from holdfast._util.introspection import direct_awaiter, generator_id, get_frame, wait_for_callers
-from holdfast.core.lock import IDLE, LOST, RELEASING, SessionOfLocks
+from holdfast.core.grant import IDLE, LOST, RELEASING
+from holdfast.core.lock import SessionOfLocks
 from holdfast.core.session import SessionCore
 from holdfast.errors import AlreadyHeld, HoldfastError, LockLost, LockTimeout
 from holdfast.protocol.frames import Mode, Options, Reason

@@ -18,7 +18,8 @@ from holdfast._util.introspection import direct_awaiter, gathered_by, group_pare
 from holdfast.core.agent import AgentCore
 from holdfast.core.agent_hold import AgentHold
 from holdfast.core.client import ClientCore
-from holdfast.core.lock import HELD, Hold
+from holdfast.core.grant import HELD
+from holdfast.core.lock import Hold
 from holdfast.protocol.frames import Mode
 
 from .base_lock import BaseLock

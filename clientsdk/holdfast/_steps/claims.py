@@ -23,8 +23,9 @@ from holdfast._util.arguments import prefix_of
 from holdfast.core.claim import ClaimHold
 from holdfast.core.client import ClientCore
 from holdfast.core.finish import Record, identified
+from holdfast.core.grant import WAITING
 from holdfast.core.lease import GroupClient
-from holdfast.core.lock import WAITING, Hold
+from holdfast.core.lock import Hold
 from holdfast.errors import (
     InvalidArgument,
     InvalidName,

@@ -8,7 +8,8 @@ from math import inf
 from typing import Any, Final, TypeVar
 
 from holdfast.core.call import Answer, CoordinatingCall
-from holdfast.core.lock import HELD, Hold
+from holdfast.core.grant import HELD
+from holdfast.core.lock import Hold
 from holdfast.core.refusals import refusal
 from holdfast.core.runtime import Waiter, settle
 from holdfast.core.trace import TraceContext

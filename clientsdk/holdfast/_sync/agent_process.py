@@ -21,7 +21,7 @@ from holdfast._util.process_id import PROCESS
 from holdfast.core.agent import AgentCore
 from holdfast.core.agent_pool import ConnectionLost
 from holdfast.core.backend import BackendHold
-from holdfast.core.lock import HELD, LOST
+from holdfast.core.grant import HELD, LOST
 from holdfast.errors import BadMessage, ClientClosed, HoldfastError, NotHeld, OutcomeUnknown, Unavailable
 from holdfast.protocol.agent import AgentMsg, decode_seen
 from holdfast.protocol.frames import encode

@@ -18,7 +18,8 @@ from holdfast._util.clock import boottime_ms
 from holdfast._util.introspection import CallPath, call_path, continues_call, current_job, get_frame, is_context_manager
 from holdfast._util.process_id import this_process
 from holdfast.core.backend import BackendHold
-from holdfast.core.lock import IDLE, SessionOfLocks
+from holdfast.core.grant import IDLE
+from holdfast.core.lock import SessionOfLocks
 from holdfast.errors import AlreadyHeld, HoldfastError, LockTimeout, Unavailable
 from holdfast.protocol.frames import Reason
 from holdfast.protocol.limits import WAIT_MS_MAX

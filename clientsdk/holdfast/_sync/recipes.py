@@ -10,10 +10,11 @@ from holdfast._client.decorators import locked_function
 from holdfast._client.recipes import election
 from holdfast._client.recipes.base import RecipeSteps
 from holdfast._client.recipes.claims import ClaimSteps
-from holdfast._client.recipes.election import Leader, LeadershipSteps
+from holdfast._client.recipes.election import LeadershipSteps
 from holdfast._client.recipes.lock_set import LockSetSteps
 from holdfast._client.recipes.once import OnceSteps
 from holdfast._client.recipes.sigterm import exit_on_sigterm
+from holdfast._steps.election import Leader
 from holdfast._sync.process import ProcessClient
 from holdfast._transport.threaded.transport import BlockingLink
 from holdfast._util.arguments import Seconds

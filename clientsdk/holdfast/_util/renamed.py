@@ -1,310 +1,108 @@
-"""An import hook that keeps the module paths of earlier releases working, as aliases of the current modules."""
+"""An import hook that keeps the names of earlier releases working. ``released_names`` lists them."""
 
 from __future__ import annotations
 
+import functools
 import sys
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from contextlib import suppress
 from importlib import import_module
 from importlib.abc import Loader, MetaPathFinder
 from importlib.machinery import ModuleSpec
 from types import ModuleType
-from typing import Final
+from typing import Any, Final
 
-RENAMED: Final = {
-    "holdfast._renamed": "holdfast._util.renamed",
-    "holdfast._transport.agent_socket": "holdfast._transport.agent.blocking",
-    "holdfast._transport.agent_stream": "holdfast._transport.agent.stream",
-    "holdfast._transport.agent_tasks": "holdfast._transport.agent.aio",
-    "holdfast._transport.blocking": "holdfast._transport.threaded.transport",
-    "holdfast._transport.blocking_call": "holdfast._transport.threaded.call",
-    "holdfast._transport.blocking_connection": "holdfast._transport.threaded.connection",
-    "holdfast._transport.release_timer": "holdfast._transport.threaded.release_timer",
-    "holdfast._transport.standby": "holdfast._transport.threaded.standby",
-    "holdfast._transport.steps": "holdfast._transport.agent.steps",
-    "holdfast.absence": "holdfast._client.negative_cache",
-    "holdfast.address": "holdfast._transport.url",
-    "holdfast.agent.blocking": "holdfast._sync.agent_process",
-    "holdfast.agent.hold": "holdfast.core.agent_hold",
-    "holdfast.agent.origin": "holdfast._util.process_id",
-    "holdfast.agent.refusals": "holdfast.core.agent_refusals",
-    "holdfast.arguments": "holdfast._util.arguments",
-    "holdfast.blocking": "holdfast._transport.threaded.transport",
-    "holdfast.blocking_connection": "holdfast._transport.threaded.connection",
-    "holdfast.cli._job": "holdfast.cli.job._job",
-    "holdfast.cli._orphans": "holdfast.cli.job._orphans",
-    "holdfast.cli._terminal": "holdfast.cli.job._terminal",
-    "holdfast.cli.admin": "holdfast.cli.commands.admin",
-    "holdfast.cli.administering": "holdfast.cli.commands.admin",
-    "holdfast.cli.agent": "holdfast.cli.commands.agent",
-    "holdfast.cli.backup": "holdfast.cli.commands.backup",
-    "holdfast.cli.bench": "holdfast.cli.commands.bench",
-    "holdfast.cli.certs": "holdfast.cli.commands.certs",
-    "holdfast.cli.cluster": "holdfast.cli.commands.cluster",
-    "holdfast.cli.contention": "holdfast.cli.commands.contention",
-    "holdfast.cli.deadlocks": "holdfast.cli.commands.deadlocks",
-    "holdfast.cli.foreground": "holdfast.cli.job.foreground",
-    "holdfast.cli.inspect": "holdfast.cli.commands.inspect",
-    "holdfast.cli.lease_watch": "holdfast.cli.job.lease_watch",
-    "holdfast.cli.lock": "holdfast.cli.commands.lock",
-    "holdfast.cli.nodes": "holdfast.cli.commands.nodes",
-    "holdfast.cli.others": "holdfast.cli.commands.admin",
-    "holdfast.cli.recover": "holdfast.cli.commands.recover",
-    "holdfast.cli.restore": "holdfast.cli.commands.restore",
-    "holdfast.cli.servers": "holdfast.cli.commands.servers",
-    "holdfast.cli.status": "holdfast.cli.commands.status",
-    "holdfast.cli.tenants": "holdfast.cli.commands.tenants",
-    "holdfast.cli.up": "holdfast.cli.commands.up",
-    "holdfast.cli.upgrade": "holdfast.cli.commands.upgrade",
-    "holdfast.cli.usage": "holdfast.cli.commands.usage",
-    "holdfast.client": "holdfast._client.connecting",
-    "holdfast.clock": "holdfast._util.clock",
-    "holdfast.connector": "holdfast._transport.base",
-    "holdfast.core.asking": "holdfast.core.lock",
-    "holdfast.core.belief": "holdfast.core.lease",
-    "holdfast.core.group": "holdfast.core.lease",
-    "holdfast.core.hold": "holdfast.core.lock",
-    "holdfast.core.inquiry": "holdfast.core.lock",
-    "holdfast.core.lane": "holdfast.core.channel",
-    "holdfast.core.plain_lease": "holdfast.core.lock",
-    "holdfast.core.post": "holdfast.core.runtime",
-    "holdfast.core.release": "holdfast.core.lock",
-    "holdfast.core.retry_pace": "holdfast.core.runtime",
-    "holdfast.core.state": "holdfast.core.lock",
-    "holdfast.core.wheel": "holdfast.core.runtime",
-    "holdfast.core.write_lane": "holdfast.core.channel",
-    "holdfast.dns": "holdfast._transport.dns",
-    "holdfast.exit_handlers": "holdfast._transport.exit_handlers",
-    "holdfast.extensions": "holdfast._util.extensions",
-    "holdfast.info": "holdfast._client.info",
-    "holdfast.link": "holdfast._transport.aio",
-    "holdfast.local": "holdfast._transport.discovery",
-    "holdfast.lock": "holdfast._client.lock",
-    "holdfast.lock_per_task": "holdfast._client.sharing",
-    "holdfast.negative_cache": "holdfast._client.negative_cache",
-    "holdfast.process": "holdfast._sync.process",
-    "holdfast.protocol._pem": "holdfast.protocol.security._pem",
-    "holdfast.protocol.addresses": "holdfast.protocol.text.addresses",
-    "holdfast.protocol.admin_input": "holdfast.protocol.admin.validation",
-    "holdfast.protocol.administration": "holdfast.protocol.admin.requests",
-    "holdfast.protocol.backup": "holdfast.protocol.admin.backup",
-    "holdfast.protocol.character_tables": "holdfast.protocol.text.character_tables",
-    "holdfast.protocol.characters": "holdfast.protocol.text.characters",
-    "holdfast.protocol.cluster": "holdfast.protocol.admin.cluster",
-    "holdfast.protocol.durations": "holdfast.protocol.text.durations",
-    "holdfast.protocol.join_tokens": "holdfast.protocol.security.join_tokens",
-    "holdfast.protocol.keys": "holdfast.protocol.security.api_keys",
-    "holdfast.protocol.labels": "holdfast.protocol.text.labels",
-    "holdfast.protocol.lockid": "holdfast.protocol.security.lockid",
-    "holdfast.protocol.metadata": "holdfast.protocol.text.metadata",
-    "holdfast.protocol.permissions": "holdfast.protocol.security.permissions",
-    "holdfast.protocol.signing": "holdfast.protocol.security.signing",
-    "holdfast.protocol.tls": "holdfast.protocol.security.tls",
-    "holdfast.protocol.typed": "holdfast.protocol.text.values",
-    "holdfast.recipes": "holdfast._client.recipes",
-    "holdfast.recipes.gate": "holdfast._steps.gate",
-    "holdfast.recipes.parallel": "holdfast._steps.parallel",
-    "holdfast.reporting": "holdfast._transport.reporting",
-    "holdfast.sampling": "holdfast._util.sampling",
-    "holdfast.semaphore": "holdfast._client.lock",
-    "holdfast.servers.durations": "holdfast.servers.telemetry.histogram",
-    "holdfast.servers.metrics": "holdfast.servers.telemetry.metrics",
-    "holdfast.servers.metrics_server": "holdfast.servers.telemetry.metrics_server",
-    "holdfast.servers.otlp": "holdfast.servers.telemetry.otlp",
-    "holdfast.servers.recent": "holdfast.servers.telemetry.histogram",
-    "holdfast.servers.spans": "holdfast.servers.telemetry.tracing",
-    "holdfast.session": "holdfast._client.session",
-    "holdfast.signals": "holdfast._client.signals",
-    "holdfast.threads": "holdfast._transport.threads",
-    "holdfast.wait_for_release": "holdfast._util.wait_for_release",
-    "holdfast.watch": "holdfast._client.watch",
-    "holdfast.watching": "holdfast._client.client",
-    "holdfast.wire": "holdfast.protocol",
-    "holdfast.wire.accepting": "holdfast.servers.connections",
-    "holdfast.wire.collecting": "holdfast.servers.process",
-    "holdfast.wire.compiling": "holdfast._util.extensions",
-    "holdfast.wire.complaints": "holdfast.servers.logs",
-    "holdfast.wire.crowd": "holdfast.servers.connections",
-    "holdfast.wire.dialing": "holdfast.servers.links",
-    "holdfast.wire.exempt": "holdfast.protocol.frames",
-    "holdfast.wire.extensions": "holdfast._util.extensions",
-    "holdfast.wire.hiding": "holdfast.protocol.redact",
-    "holdfast.wire.logs": "holdfast.servers.logs",
-    "holdfast.wire.rights": "holdfast.protocol.security.permissions",
-    "holdfast.wire.sealing": "holdfast.protocol.security.signing",
-    "holdfast.wire.server_process": "holdfast.servers.process",
-    "holdfast.wire.turn": "holdfast.protocol.stream",
-    "holdfast_router.administration": "holdfast_router.admin.service",
-    "holdfast_router.admission.bucket": "holdfast_router.admission.limiter",
-    "holdfast_router.admission.credits": "holdfast_router.admission.rate_tokens",
-    "holdfast_router.admission.gate": "holdfast_router.admission.limiter",
-    "holdfast_router.admission.in_flight": "holdfast_router.admission.limiter",
-    "holdfast_router.admission.pace": "holdfast_router.admission.limiter",
-    "holdfast_router.admission.shares": "holdfast_router.admission.limiter",
-    "holdfast_router.admission.verdict": "holdfast_router.admission.decision",
-    "holdfast_router.asking": "holdfast_router.meta.client",
-    "holdfast_router.beforehand": "holdfast_router.admin.locks",
-    "holdfast_router.breaker": "holdfast_router.dispatch.group",
-    "holdfast_router.certificates": "holdfast_router.process",
-    "holdfast_router.changing": "holdfast_router.meta.client",
-    "holdfast_router.charge": "holdfast_router.sdk.requests",
-    "holdfast_router.compiled": "holdfast._util.extensions",
-    "holdfast_router.control": "holdfast_router.admin.audit",
-    "holdfast_router.directory": "holdfast_router.meta.directory",
-    "holdfast_router.downstream": "holdfast_router.sdk.connection",
-    "holdfast_router.fair_queue": "holdfast_router.dispatch.queues",
-    "holdfast_router.flight_limit": "holdfast_router.dispatch.queues",
-    "holdfast_router.formation": "holdfast.servers.formation",
-    "holdfast_router.front": "holdfast_router.sdk.listener",
-    "holdfast_router.groups": "holdfast_router.dispatch.groups",
-    "holdfast_router.grpc.suites": "holdfast_router.grpc.tls13_only",
-    "holdfast_router.haste": "holdfast_router.sdk.connection",
-    "holdfast_router.http.batches": "holdfast_router.http.endpoints",
-    "holdfast_router.http.line": "holdfast_router.http.connection",
-    "holdfast_router.http.paths": "holdfast_router.http.routing",
-    "holdfast_router.http.reading": "holdfast_router.http.request",
-    "holdfast_router.http.replays": "holdfast_router.http.idempotency",
-    "holdfast_router.inspecting": "holdfast_router.admin.locks",
-    "holdfast_router.item": "holdfast_router.dispatch.records",
-    "holdfast_router.lane": "holdfast_router.dispatch.queues",
-    "holdfast_router.logs": "holdfast.servers.logs",
-    "holdfast_router.operations.cancelling": "holdfast_router.operations.callers",
-    "holdfast_router.operations.leases": "holdfast_router.operations.local_link",
-    "holdfast_router.operations.opaque": "holdfast_router.operations.signed_text",
-    "holdfast_router.operations.paging": "holdfast_router.operations.local_link",
-    "holdfast_router.operations.presence": "holdfast_router.operations.request_limits",
-    "holdfast_router.operations.problems": "holdfast_router.operations.error_statuses",
-    "holdfast_router.operations.turnstile": "holdfast_router.operations.request_limits",
-    "holdfast_router.operations.views": "holdfast_router.operations.requests",
-    "holdfast_router.operations.watching": "holdfast_router.operations.streams",
-    "holdfast_router.requests": "holdfast_router.sdk.requests",
-    "holdfast_router.resend_budget": "holdfast_router.dispatch.group",
-    "holdfast_router.routes": "holdfast_router.sdk.listener",
-    "holdfast_router.showing": "holdfast_router.status",
-    "holdfast_router.silence": "holdfast_router.meta.directory",
-    "holdfast_router.stamping": "holdfast_router.sdk.requests",
-    "holdfast_router.upstream": "holdfast_router.dispatch.nodes",
-    "holdfast_router.watches": "holdfast_router.sdk.watches",
-    "holdfast_shard.compiled": "holdfast._util.extensions",
-    "holdfast_shard.consensus": "holdfast_shard.raft",
-    "holdfast_shard.consensus.application": "holdfast_shard.raft.replica",
-    "holdfast_shard.consensus.cleaning": "holdfast_shard.raft.journal",
-    "holdfast_shard.consensus.config": "holdfast_shard.raft.interface",
-    "holdfast_shard.consensus.durability": "holdfast_shard.raft.log",
-    "holdfast_shard.consensus.following": "holdfast_shard.raft.replication",
-    "holdfast_shard.consensus.installation": "holdfast_shard.raft.compaction",
-    "holdfast_shard.consensus.machine_interface": "holdfast_shard.raft.interface",
-    "holdfast_shard.consensus.records": "holdfast_shard.raft.segments",
-    "holdfast_shard.logs": "holdfast.servers.logs",
-    "holdfast_shard.machine.account": "holdfast_shard.machine.table.account",
-    "holdfast_shard.machine.acquire": "holdfast_shard.machine.handlers.acquire",
-    "holdfast_shard.machine.allotments": "holdfast_shard.machine.meta_state.quota_shares",
-    "holdfast_shard.machine.answering": "holdfast_shard.machine.operations",
-    "holdfast_shard.machine.audit": "holdfast_shard.machine.meta_state.audit",
-    "holdfast_shard.machine.backlog": "holdfast_shard.machine.handlers.backlog",
-    "holdfast_shard.machine.callers": "holdfast_shard.machine.table.callers",
-    "holdfast_shard.machine.claims": "holdfast_shard.machine.handlers.claims",
-    "holdfast_shard.machine.client_table": "holdfast_shard.machine.table.client_table",
-    "holdfast_shard.machine.dismantling": "holdfast_shard.machine.table.dismantling",
-    "holdfast_shard.machine.dispatch": "holdfast_shard.machine.handlers.dispatch",
-    "holdfast_shard.machine.entry": "holdfast_shard.machine.base",
-    "holdfast_shard.machine.envelope": "holdfast_shard.machine.base",
-    "holdfast_shard.machine.expiry": "holdfast_shard.machine.handlers.expiry",
-    "holdfast_shard.machine.export": "holdfast_shard.machine.snapshot",
-    "holdfast_shard.machine.inspection": "holdfast_shard.machine.handlers.inspection",
-    "holdfast_shard.machine.joins": "holdfast_shard.machine.meta_state.joins",
-    "holdfast_shard.machine.key_use": "holdfast_shard.machine.meta_state.key_use",
-    "holdfast_shard.machine.keys": "holdfast_shard.machine.handlers.redis_keys",
-    "holdfast_shard.machine.layout": "holdfast_shard.machine.meta_state.layout",
-    "holdfast_shard.machine.lease_table": "holdfast_shard.machine.table.lease_table",
-    "holdfast_shard.machine.leases": "holdfast_shard.machine.handlers.leases",
-    "holdfast_shard.machine.ledger": "holdfast_shard.machine.table.lock_table",
-    "holdfast_shard.machine.lock_table": "holdfast_shard.machine.table.lock_table",
-    "holdfast_shard.machine.locks": "holdfast_shard.machine.lock_machine",
-    "holdfast_shard.machine.marks": "holdfast_shard.machine.handlers.marks",
-    "holdfast_shard.machine.moves": "holdfast_shard.machine.handlers.moves",
-    "holdfast_shard.machine.name_index": "holdfast_shard.machine.table.name_index",
-    "holdfast_shard.machine.quota_shares": "holdfast_shard.machine.meta_state.quota_shares",
-    "holdfast_shard.machine.ranking": "holdfast_shard.machine.handlers.ranking",
-    "holdfast_shard.machine.release": "holdfast_shard.machine.handlers.release",
-    "holdfast_shard.machine.request_ids": "holdfast_shard.machine.table.request_ids",
-    "holdfast_shard.machine.responses": "holdfast_shard.machine.handlers.responses",
-    "holdfast_shard.machine.restore": "holdfast_shard.machine.snapshot",
-    "holdfast_shard.machine.roster": "holdfast_shard.machine.table.lock_table",
-    "holdfast_shard.machine.row_table": "holdfast_shard.machine.table.row_table",
-    "holdfast_shard.machine.rows": "holdfast_shard.machine.table.rows",
-    "holdfast_shard.machine.slot_moves": "holdfast_shard.machine.meta_state.slot_moves",
-    "holdfast_shard.machine.snapshot_format": "holdfast_shard.machine.snapshots.format",
-    "holdfast_shard.machine.snapshot_reader": "holdfast_shard.machine.snapshots.reader",
-    "holdfast_shard.machine.snapshot_rows": "holdfast_shard.machine.snapshot",
-    "holdfast_shard.machine.snapshot_writer": "holdfast_shard.machine.snapshots.writer",
-    "holdfast_shard.machine.sorted_keys": "holdfast_shard.machine.table.sorted_keys",
-    "holdfast_shard.machine.tenancy": "holdfast_shard.machine.meta_state.tenancy",
-    "holdfast_shard.machine.tenant_rules": "holdfast_shard.machine.meta_state.tenancy",
-    "holdfast_shard.machine.text_rules": "holdfast_shard.machine.meta_state.text_rules",
-    "holdfast_shard.machine.timers": "holdfast_shard.machine.table.timers",
-    "holdfast_shard.machine.tree": "holdfast_shard.machine.table.tree",
-    "holdfast_shard.machine.work": "holdfast_shard.machine.table.work",
-    "holdfast_shard.node.admission": "holdfast_shard.node.cluster.admission",
-    "holdfast_shard.node.allotter": "holdfast_shard.node.quotas",
-    "holdfast_shard.node.announce": "holdfast_shard.node.meta_group",
-    "holdfast_shard.node.audit_file": "holdfast_shard.node.meta_group",
-    "holdfast_shard.node.clocks": "holdfast_shard.node.environment",
-    "holdfast_shard.node.control_messages": "holdfast_shard.node.control.messages",
-    "holdfast_shard.node.controller": "holdfast_shard.node.control.controller",
-    "holdfast_shard.node.controller_metrics": "holdfast_shard.node.telemetry.controller_metrics",
-    "holdfast_shard.node.exchange": "holdfast_shard.node.cluster.exchange",
-    "holdfast_shard.node.executor": "holdfast_shard.node.control.executor",
-    "holdfast_shard.node.frame": "holdfast_shard.node.serving.service",
-    "holdfast_shard.node.handovers": "holdfast_shard.node.serving.handovers",
-    "holdfast_shard.node.join_messages": "holdfast_shard.node.cluster.join_messages",
-    "holdfast_shard.node.joining": "holdfast_shard.node.cluster.joining",
-    "holdfast_shard.node.joins": "holdfast_shard.node.cluster.joins",
-    "holdfast_shard.node.labels": "holdfast_shard.node.serving.labels",
-    "holdfast_shard.node.members": "holdfast_shard.node.cluster.members",
-    "holdfast_shard.node.membership": "holdfast_shard.node.control.voter_plan",
-    "holdfast_shard.node.meta_watch": "holdfast_shard.node.meta_group",
-    "holdfast_shard.node.metrics": "holdfast_shard.node.telemetry.metrics",
-    "holdfast_shard.node.moves": "holdfast_shard.node.control.moves",
-    "holdfast_shard.node.old_copies": "holdfast_shard.node.cluster.old_copies",
-    "holdfast_shard.node.origins": "holdfast_shard.node.cluster.origins",
-    "holdfast_shard.node.peers": "holdfast_shard.node.cluster.peers",
-    "holdfast_shard.node.placement": "holdfast_shard.node.control.placement",
-    "holdfast_shard.node.planning": "holdfast_shard.node.control.leader_plan",
-    "holdfast_shard.node.readiness": "holdfast_shard.node.telemetry.readiness",
-    "holdfast_shard.node.requests": "holdfast_shard.node.serving.requests",
-    "holdfast_shard.node.senders": "holdfast_shard.node.serving.senders",
-    "holdfast_shard.node.service": "holdfast_shard.node.serving.service",
-    "holdfast_shard.node.slot_planning": "holdfast_shard.node.control.slot_plan",
-    "holdfast_shard.node.status": "holdfast_shard.node.telemetry.status",
-    "holdfast_shard.node.surroundings": "holdfast_shard.node.environment",
-    "holdfast_shard.node.tenant_metrics": "holdfast_shard.node.telemetry.tenant_metrics",
-    "holdfast_shard.node.timing": "holdfast_shard.node.serving.timing",
-    "holdfast_shard.node.use_reporter": "holdfast_shard.node.quotas",
-    "holdfast_shard.node.watches": "holdfast_shard.node.serving.watches",
-    "holdfast_shard.placement": "holdfast_shard.formation",
-}
-"""The current module for each old module path. An entry for a package also covers its submodules."""
+from .extensions import PACKAGES
+from .released_names import RENAMED, RENAMED_IN_MODULE
 
 # ``from holdfast.wire import exempt`` looks up ``exempt`` under the package's current name.
 for _old, _new in tuple(RENAMED.items()):
     _package, _, _name = _old.rpartition(".")
     if _package in RENAMED:
-        RENAMED[f"{RENAMED[_package]}.{_name}"] = _new
+        RENAMED.setdefault(f"{RENAMED[_package]}.{_name}", _new)
+
+_pending: Final = {*RENAMED_IN_MODULE, *(path.rpartition(".")[0] for path in RENAMED)}
+"""The modules whose old names have not been added yet."""
 
 
-class _Alias(MetaPathFinder, Loader):
+def resolve_old_name(module: str, name: str) -> object:
+    """Return the submodule, class, function or constant that ``module`` had under ``name`` in an earlier release."""
+    if f"{module}.{name}" in RENAMED:
+        return import_module(f"{module}.{name}")
+    target = RENAMED_IN_MODULE.get(module, {}).get(name)
+    if target is None:
+        raise AttributeError(f"module {module!r} has no attribute {name!r}")
+    new_module, _, new_name = target.rpartition(".")
+    return getattr(import_module(new_module or module), new_name)
+
+
+class _ForwardedMember:
+    """The old name of a method or property."""
+
+    def __init__(self, new_name: str) -> None:
+        self._new_name = new_name
+
+    def __get__(self, instance: object, owner: type) -> object:
+        return getattr(owner if instance is None else instance, self._new_name)
+
+    def __set__(self, instance: object, value: object) -> None:
+        setattr(instance, self._new_name, value)
+
+
+def _forward_keyword(function: Callable[..., object], old: str, new: str) -> Callable[..., object]:
+    @functools.wraps(function)
+    def forward(*arguments: object, **keywords: object) -> object:
+        if old in keywords:
+            keywords[new] = keywords.pop(old)
+        return function(*arguments, **keywords)
+
+    return forward
+
+
+def _add_old_names(module: ModuleType) -> None:
+    """Add the old names. Raise ``AttributeError`` and add none if the module has yet to define one of their owners."""
+    members, keywords = [], []
+    for old, new in RENAMED_IN_MODULE.get(module.__name__, {}).items():
+        path, _, keyword = old.removesuffix("=)").partition("(")
+        class_name, _, name = path.rpartition(".")
+        owner = getattr(module, class_name) if class_name else module
+        if keyword:
+            getattr(owner, name)
+            keywords.append((owner, name, keyword, new))
+        elif class_name:
+            members.append((owner, name, new))
+    for owner, name, new in members:
+        setattr(owner, name, _ForwardedMember(new))
+    for owner, name, keyword, new in keywords:
+        setattr(owner, name, _forward_keyword(getattr(owner, name), keyword, new))
+    vars(module).setdefault("__getattr__", functools.partial(resolve_old_name, module.__name__))
+
+
+class _OldNamesLoader(Loader):
+    """Loads a module with its own loader, and then adds its old names."""
+
+    def __init__(self, loader: Loader) -> None:
+        self._loader = loader
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._loader, name)
+
+    def create_module(self, spec: ModuleSpec) -> ModuleType | None:
+        return self._loader.create_module(spec)
+
+    def exec_module(self, module: ModuleType) -> None:
+        assert module.__spec__ is not None
+        module.__loader__ = module.__spec__.loader = self._loader
+        self._loader.exec_module(module)
+        # Check the other modules too, because compiled modules import each other without consulting any finder.
+        for name in _pending & sys.modules.keys():
+            with suppress(AttributeError):
+                _add_old_names(sys.modules[name])
+                _pending.discard(name)
+
+
+class _OldPathLoader(Loader):
     """Resolves an old module path to the same module object as its current path."""
-
-    def find_spec(
-        self, fullname: str, path: Sequence[str] | None, target: ModuleType | None = None
-    ) -> ModuleSpec | None:
-        package, dot, rest = fullname, "", ""
-        while package not in RENAMED:
-            package, dot, last = package.rpartition(".")
-            if not package:
-                return None
-            rest = f"{dot}{last}{rest}"
-        return ModuleSpec(fullname, self, origin=RENAMED[package] + rest)
 
     def create_module(self, spec: ModuleSpec) -> ModuleType:
         assert spec.origin is not None
@@ -318,5 +116,24 @@ class _Alias(MetaPathFinder, Loader):
         module.__spec__ = module.__spec__.loader_state
 
 
+class _Finder(MetaPathFinder):
+    def find_spec(
+        self, fullname: str, path: Sequence[str] | None, target: ModuleType | None = None
+    ) -> ModuleSpec | None:
+        if fullname.partition(".")[0] not in PACKAGES:
+            return None
+        package = fullname
+        while package and package not in RENAMED:
+            package = package.rpartition(".")[0]
+        if package:
+            return ModuleSpec(fullname, _OldPathLoader(), origin=RENAMED[package] + fullname.removeprefix(package))
+        for finder in sys.meta_path[sys.meta_path.index(self) + 1 :]:
+            spec = finder.find_spec(fullname, path, target) if hasattr(finder, "find_spec") else None
+            if spec is not None and spec.loader is not None:
+                spec.loader = _OldNamesLoader(spec.loader)
+                return spec
+        return None
+
+
 # Insert this finder first. Other finders would load a module of a renamed package again under its old name.
-sys.meta_path.insert(0, _Alias())
+sys.meta_path.insert(0, _Finder())

@@ -16,7 +16,7 @@ from typing import Any, Final
 import msgspec
 
 from holdfast.core.call import Nobody
-from holdfast.core.lock import LOST
+from holdfast.core.grant import LOST
 from holdfast.errors import (
     BadMessage,
     HoldfastError,

@@ -17,8 +17,8 @@ from holdfast.core.call import Nobody
 from holdfast.core.client import ClientCore
 from holdfast.core.confirmations import CONFIRMED_MS, Confirmations
 from holdfast.core.delegated import DelegatedHold
+from holdfast.core.grant import HELD
 from holdfast.core.lease import GroupClient
-from holdfast.core.lock import HELD
 from holdfast.core.saved import SavedHold
 from holdfast.protocol.agent import IDLE_LOCKS, Acquire
 from holdfast.protocol.frames import Options, Reason

@@ -15,8 +15,8 @@ from msgspec.structs import replace
 from holdfast.core.call import Call, LeaseAnswer, LeaseCall, Nobody
 from holdfast.core.confirmations import CONFIRMED_MS
 from holdfast.core.delegated import DelegatedHold
+from holdfast.core.grant import HELD, LOST
 from holdfast.core.lease import RENEWALS_PER_TTL, GroupClient
-from holdfast.core.lock import HELD, LOST
 from holdfast.core.refusals import refusal
 from holdfast.core.runtime import RETRY_MS_MAX, Waiter
 from holdfast.core.trace import TraceContext
@@ -28,11 +28,9 @@ from holdfast.protocol.limits import DELEGATED_TTL_MS_MAX, ENDED_REASON_MS
 from holdfast.protocol.process_info import unpack_process
 
 from .idle import UNRENEWED_SHARE
-from .key_client import DEFAULTS, Outlet, Reply, Settings, Upstream
+from .key_client import Outlet, Reply, Upstream
 from .quiet import QuietGrants
 from .saved import SavedAdoptedLock, SavedOwnLock, SavedRelease, SavedReply
-
-__all__ = ["DEFAULTS", "DETACHED_MS", "AdoptedLock", "HeldLock", "Holder", "OwnLock", "Settings"]
 
 DETACHED_MS: Final = 600_000.0
 """How long the agent keeps renewing the locks of a live process that has closed all its connections.

@@ -35,7 +35,7 @@ from .agent_hold import LOOK_LIMIT_MS, AgentHold
 from .agent_pool import READ_MS, RETRY_MS, RETRY_MS_MAX, AgentPool, Connection, Dialer, NotHeard, Releasing, Step, Way
 from .client import LOOK_MS
 from .clocks import JUMP_MS, Clocks
-from .lock import HELD, LOST
+from .grant import HELD, LOST
 
 CLAIMS_PER_MESSAGE: Final = 500
 """The number of holds that always fit into one message, even with the longest names and metadata."""

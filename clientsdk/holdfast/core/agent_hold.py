@@ -36,8 +36,9 @@ from .agent_pool import RETRY_MS, AgentPool, ConnectionLost, NotHeard, Releasing
 from .backend import Backend
 from .call import Nobody
 from .duration import DurationLimit
+from .grant import ASKED, HELD, IDLE, LOST, RELEASING, Listener, State
 from .lease import NO_REASON
-from .lock import ASKED, HELD, IDLE, LOST, RELEASING, Listener, SessionOfLocks, State
+from .lock import SessionOfLocks
 from .runtime import Waiter, fail, settle
 from .trace import TraceContext
 

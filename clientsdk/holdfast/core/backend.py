@@ -15,7 +15,8 @@ from typing import Protocol
 from holdfast.protocol.frames import Options, Reason
 
 from .duration import DurationLimit
-from .lock import Listener, SessionOfLocks, State
+from .grant import Listener, State
+from .lock import SessionOfLocks
 from .runtime import Waiter
 from .trace import TraceContext
 

@@ -12,8 +12,9 @@ from holdfast.protocol.frames import FOLLOWS_TABLE, FOLLOWS_TABLE_UNHELD, Kind, 
 from holdfast.protocol.levels import COORDINATING, HARDENED
 
 from .client import ClientCore
+from .grant import OK, WAITING
 from .lease import ELSEWHERE_MS, GroupClient
-from .lock import OK, WAITING, Hold
+from .lock import Hold
 from .refusals import level_refusal
 
 CLAIM: Final = int(Kind.CLAIM)

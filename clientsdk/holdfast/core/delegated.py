@@ -21,8 +21,9 @@ from holdfast.protocol.levels import DELEGATING
 
 from .client import ClientCore
 from .confirmations import CONFIRMED_MS, Confirmations
+from .grant import HELD, MOVED, OK, RELEASING, Listener
 from .lease import ELSEWHERE_MS, reason_of
-from .lock import ACQUIRE, HELD, MOVED, OK, RELEASING, Hold, Listener
+from .lock import ACQUIRE, Hold
 from .runtime import GRAIN_BITS, RETRY_MS_MAX, Waiter
 from .saved import SavedHold
 

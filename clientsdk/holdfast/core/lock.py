@@ -41,23 +41,16 @@ from .grant import (
     LOST,
     MOVED,
     OK,
-    RELEASING,
     WAITING,
     Grant,
     LazyRelease,
     Listener,
     LockLease,
-    State,
 )
 from .lease import ELSEWHERE_MS, NO_REASON, RELEASE, TICKETS, reason_of
 from .refusals import not_served, postponed_pause_ms, refusal, share_pause_ms, timed_out, too_old
 from .runtime import RETRY_MS_MAX, Waiter, fail
 from .saved import SavedHold
-
-__all__ = [
-    "ACQUIRE", "ASKED", "HELD", "IDLE", "LOST", "MOVED", "OK", "RELEASING", "WAITING", "Hold", "LazyRelease",
-    "Listener", "LockLease", "PlainLease", "SessionOfLocks", "State",
-]  # fmt: skip
 
 ACQUIRE: Final = int(Kind.ACQUIRE)
 CACHE: Final = int(Mode.CACHE)

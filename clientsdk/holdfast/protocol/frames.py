@@ -186,8 +186,6 @@ SDK_HELD: Final = 1
 That SDK must then be notified before another client can end the hold. The flag has no effect at level 1. From level 3
 on, ``SDK_HELD + n`` also allows the hold to be delegated with ``n`` tokens.
 """
-BELIEVED: Final = SDK_HELD
-"""The name of ``SDK_HELD`` in earlier releases."""
 
 FOLLOWS_TABLE: Final = 2
 """The value in the token column of a CLAIM whose client starts the claim over when the slot table changes.

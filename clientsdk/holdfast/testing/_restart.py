@@ -12,7 +12,7 @@ from typing import Any, Final, TypeVar
 
 from holdfast._client.client import Client
 from holdfast._client.deadlocks import watch_deadlocks
-from holdfast._client.recipes.claims import History
+from holdfast._steps.claims import History
 from holdfast._sync.process import ProcessClient, ThreadLink
 from holdfast._transport import confinement
 from holdfast._transport.aio import Link

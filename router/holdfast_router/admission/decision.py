@@ -61,7 +61,3 @@ class RateLimitStatus(Struct, frozen=True):
     """The number of operations that the tenant may still send at once, as far as this router knows."""
     reset_s: float
     """The time until the full ``burst`` is available again if the tenant sends no further operations."""
-
-
-Standing = RateLimitStatus
-"""The name of :class:`RateLimitStatus` in earlier releases."""

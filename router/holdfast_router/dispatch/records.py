@@ -9,8 +9,6 @@ from typing import Protocol
 
 from holdfast.protocol.messages import Refusal
 
-from .decoders import AnswerTokens, BatchKinds, BatchOptions  # noqa: F401 - version 0.4.0 defined them here
-
 
 class BatchObserver(Protocol):
     """Receives the timing events of a traced batch on its way to the leader and back."""

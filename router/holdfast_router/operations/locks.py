@@ -15,8 +15,9 @@ from msgspec.structs import replace
 from holdfast._util.arguments import metadata_of, prefix_of, reason_of, tree_options_of
 from holdfast._util.wait_for_release import until_let_go
 from holdfast.core.client import ClientCore
+from holdfast.core.grant import Listener
 from holdfast.core.lease import GroupClient
-from holdfast.core.lock import Hold, Listener
+from holdfast.core.lock import Hold
 from holdfast.core.refusals import refusal
 from holdfast.errors import HoldfastError, InvalidArgument, LockLost, NotHeld, SessionLost, Unavailable, after_a_change
 from holdfast.protocol.frames import (

@@ -22,12 +22,9 @@ from holdfast.protocol.text.metadata import metadata_fields
 
 from ..conversions import Conversions
 from .callers import Caller
-from .holdings import LOOKS_PER_TTL, Holding, Lost
 from .local_link import Leaders
 from .recipe_requests import Leader, Observed
 from .requests import LockState, Watch, lock_state
-
-__all__ = ["LOOKS_PER_TTL", "Holding", "Lost", "Shown", "begin_watch"]  # Release 0.4.0 defined the first three here.
 
 COVERAGE_POLL_S: Final = 0.1
 """The interval at which a new prefix watch checks the groups that it has not read yet."""

@@ -17,12 +17,21 @@ from typing import Final
 from holdfast.protocol.frames import decoder
 from holdfast.protocol.levels import CLIENTS_PER_SECOND_BITS, DELEGATING, TOKENS_PER_SECOND_BITS
 from holdfast.protocol.limits import SLOTS
+from holdfast_shard.machine.snapshots.format import (
+    HISTORY,
+    LOCKS,
+    MOVES,
+    GlobalsRow,
+    HoldRow,
+    LockRow,
+    MarkRow,
+    TenantRow,
+)
 from holdfast_shard.machine.snapshots.writer import CHUNK_ROWS
 from holdfast_shard.machine.table.rows import OFFER
 
 from ..machine import META_GROUP
 from ..machine.move_records import MovedKey, MovedMark, MoveState, decode_import
-from ..machine.snapshot import HISTORY, LOCKS, MOVES, GlobalsRow, HoldRow, LockRow, MarkRow, TenantRow
 from .decoding import decode_locks, decode_piece, decoding, read_globals
 from .file import Backup, Part
 from .keys import live_keys, recency, revoked

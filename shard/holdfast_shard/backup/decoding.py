@@ -10,9 +10,10 @@ import msgspec
 
 from holdfast.protocol.frames import UNREADABLE, decoder
 from holdfast.protocol.messages import MetaRecord, SlotTable
+from holdfast_shard.machine.snapshots.format import GlobalsRow, LockRow
 
-from ..machine import META_GROUP, MetaMachine, NewerRelease, snapshot
-from ..machine.snapshot import GlobalsRow, LockRow
+from ..machine import META_GROUP, MetaMachine, NewerRelease
+from ..machine.snapshots.format import VERSION, VERSION_OF_LEVEL_1, check_level, check_version
 from .file import Backup, BackupUnusable, Part, damaged
 
 decode_piece: Final = decoder(tuple[int, int, msgspec.Raw])
@@ -36,9 +37,9 @@ def read_globals(backup: Backup, part: Part) -> GlobalsRow:
     """Return the first chunk of a lock group's snapshot, which has its header. Raises :class:`BackupUnusable`."""
     with decoding(backup, part.group):
         _, _, row = decode_piece(next(backup.chunks(part), b""))
-        snapshot.check_version(_decode_fields(row)[0], snapshot.VERSION_OF_LEVEL_1, snapshot.VERSION)
+        check_version(_decode_fields(row)[0], VERSION_OF_LEVEL_1, VERSION)
         found: GlobalsRow = _decode_globals(row)
-        snapshot.check_level(found.head.level)
+        check_level(found.head.level)
     return found
 
 

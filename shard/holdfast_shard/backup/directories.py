@@ -21,12 +21,14 @@ from msgspec.structs import replace
 from holdfast.servers.formation import FormationError
 from holdfast.servers.process import collector_paused
 from holdfast_shard.machine.meta_state.text_rules import PythonUnknown
+from holdfast_shard.raft.disk import LOCK_FILE, AppendFile, RealDisk
+from holdfast_shard.raft.disk_errors import DiskError
+from holdfast_shard.raft.journal import Journal
+from holdfast_shard.raft.recovery import JournalDamaged
 
 from ..formation import Formation, load_directory, unpack_slots
 from ..machine import META_GROUP, Genesis, LockMachine, Machine, MetaMachine, NewerRelease
 from ..raft import LogDamaged
-from ..raft.disk import LOCK_FILE, AppendFile, DiskError, RealDisk
-from ..raft.journal import Journal, JournalDamaged
 from ..raft.log import REGULAR, Log
 from ..raft.segments import segment_number
 from ..raft.snapshots import Snapshot, SnapshotDamaged, SnapshotStore, groups_with_snapshots

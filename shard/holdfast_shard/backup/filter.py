@@ -13,10 +13,10 @@ from collections.abc import Container, Iterable, Iterator, Mapping
 
 from holdfast.protocol.frames import QuotaShare, encode
 from holdfast.protocol.levels import CLIENTS_PER_SECOND_BITS, TOKENS_PER_SECOND_BITS
+from holdfast_shard.machine.snapshots.format import GLOBALS, LOCKS, GlobalsRow, Head, LockRow, MarkRow, TenantRow
 from holdfast_shard.machine.table.rows import OFFER
 from holdfast_shard.machine.table.timers import NEVER
 
-from ..machine.snapshot import GLOBALS, LOCKS, GlobalsRow, Head, LockRow, MarkRow, TenantRow
 from .contents import Contents
 from .keys import deadline_of
 

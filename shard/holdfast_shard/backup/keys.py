@@ -8,11 +8,11 @@ from __future__ import annotations
 
 from holdfast.protocol.frames import Reason
 from holdfast.protocol.redis_keys import FOREVER
+from holdfast_shard.machine.snapshots.format import HoldRow, LeaseRow, LockRow
 from holdfast_shard.machine.table.rows import EXCLUSIVE, FREE, KEY_OWNER
 from holdfast_shard.machine.table.timers import NEVER
 
 from ..machine.move_records import MovedKey
-from ..machine.snapshot import HoldRow, LeaseRow, LockRow
 
 
 def live_keys(row: LockRow, slot: int, clock: int) -> list[MovedKey]:

@@ -21,12 +21,13 @@ from holdfast.protocol.messages import SlotTable
 from holdfast.protocol.tenants import OPERATOR, Tenant
 from holdfast.servers.formation import FormationError
 from holdfast_shard.machine.meta_state.quota_shares import GENESIS_VERSION, NOTHING, ShareRow, even_split
+from holdfast_shard.machine.snapshots.format import VERSION, Head
+from holdfast_shard.raft.disk import Disk
+from holdfast_shard.raft.disk_errors import DiskError
 
 from ..formation import FORMATION_FILE, create_directory, fill_directory, new_formation, unpack_slots, write_formation
 from ..machine import META_GROUP, Control, build_entry
 from ..machine.records import Restored
-from ..machine.snapshot import VERSION, Head
-from ..raft.disk import Disk, DiskError
 from ..raft.snapshots import SnapshotStore
 from .contents import Contents
 from .decoding import read_meta

@@ -8,11 +8,11 @@ import msgspec
 
 from holdfast.protocol.frames import decoder
 from holdfast.protocol.tenants import OPERATOR
+from holdfast_shard.machine.snapshots.format import SessionRow
 from holdfast_shard.machine.table.timers import NEVER
 
 from ..formation import unpack_slots
-from ..machine import snapshot
-from ..machine.snapshot import SessionRow
+from ..machine.snapshots.format import LOCKS, SESSIONS
 from .contents import Contents
 from .decoding import decode_locks, decode_piece, decoding, read_meta
 from .file import Backup
@@ -87,11 +87,11 @@ def _longest_lease_ms(chunks: Iterator[bytes], clock_ms: int) -> int:
     delays: dict[tuple[int, int, int], int] = {}
     for chunk in chunks:
         kind, _, rows = decode_piece(chunk)
-        if kind == snapshot.SESSIONS:
+        if kind == SESSIONS:
             ttls.update(
                 {(row.tenant, row.client, row.number): row.ttl for row in _decode_sessions(rows) if not row.dead}
             )
-        elif kind == snapshot.LOCKS:
+        elif kind == LOCKS:
             for lock in decode_locks(rows):
                 for hold in lock.holders:
                     if hold.lease.plain is not None and hold.lease.plain[0] != NEVER:

@@ -29,13 +29,8 @@ from holdfast.protocol.frames import (
 from holdfast.protocol.levels import NEWEST
 from holdfast.protocol.limits import READ_BYTES_PER_GROUP_REQUEST_MAX, READ_ROWS_PER_GROUP_REQUEST_MAX
 
-from .records import Control, EntryResult, LogPosition, NewerRelease
+from .records import Control, EntryResult, NewerRelease
 from .table.timers import Timers
-
-__all__ = [
-    "CHECKPOINT_STRIDES", "BaseMachine", "Control", "Entry", "EntryResult", "LogPosition", "NewerRelease", "ReadBudget",
-    "all_answered", "build_entry", "parse_entry", "whole",
-]  # fmt: skip
 
 PLAIN_VERSION: Final = 1
 CONTROL_VERSION: Final = 2

@@ -32,7 +32,6 @@ from holdfast.protocol.limits import (
 )
 from holdfast.protocol.usage import FAILED_ACQUIRES, FAILURES, GROUP_REFUSALS, Failures, GroupUsage
 
-from . import snapshot
 from .base import BaseMachine, ReadBudget, all_answered, whole
 from .handlers.dispatch import Dispatcher
 from .handlers.expiry import Expiry
@@ -42,7 +41,9 @@ from .handlers.responses import PLAIN_OPTIONS, refused
 from .meta_state.quota_shares import Amounts, Usage
 from .move_records import MoveStatus
 from .records import NEVER_RESTORED, Genesis
-from .snapshot import VERSION, VERSION_OF_LEVEL_1, Export, canonical
+from .snapshots import reader
+from .snapshots.format import VERSION, VERSION_OF_LEVEL_1, Head
+from .snapshots.writer import Export, canonical
 from .table.account import Account
 from .table.callers import describe
 from .table.dismantling import dismantle
@@ -392,9 +393,9 @@ class LockMachine(BaseMachine):
             pass
 
     def load(self, chunks: Iterable[bytes]) -> Iterator[None]:
-        return snapshot.read(chunks, self._adopt, self._discard)
+        return reader.read(chunks, self._adopt, self._discard)
 
-    def _adopt(self, lock_table: LockTable, head: snapshot.Head) -> None:
+    def _adopt(self, lock_table: LockTable, head: Head) -> None:
         if len(head.owned) != SLOTS:
             raise ValueError(f"the snapshot is corrupt: its header must list {SLOTS} slots, got {len(head.owned)}")
         self.applied_index, self.term, self.base_ms, self.clock_ms = head.index, head.term, head.base_ms, head.clock_ms

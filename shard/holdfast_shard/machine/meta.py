@@ -55,7 +55,7 @@ from .meta_state.slot_moves import Move, MoveEnd, MoveLog, decode_move_record, i
 from .meta_state.tenancy import Tenancy
 from .meta_state.text_rules import TextRules
 from .records import MetaHead
-from .snapshot import check_level, check_version
+from .snapshots.format import check_level, check_version
 
 SNAPSHOT_VERSION: Final = 4
 SNAPSHOT_VERSION_OF_LEVEL_1 = 3

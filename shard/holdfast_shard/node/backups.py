@@ -21,9 +21,9 @@ from holdfast.protocol.admin.backup import (
 from holdfast.protocol.errors import BadMessage, HoldfastError, Overloaded, Unavailable
 from holdfast.protocol.frames import UNREADABLE, encode
 from holdfast.protocol.messages import refusal_of
+from holdfast_shard.raft.disk_errors import DiskError
 
 from ..machine import META_GROUP, MetaMachine
-from ..raft.disk import DiskError
 from ..raft.snapshots import Snapshot
 from .control.controller import Controller
 from .engine_loop import EngineLoop

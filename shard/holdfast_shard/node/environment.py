@@ -70,7 +70,3 @@ class NodeEnvironment:
     """The Python version under which earlier releases ran on this data, if the operator has specified it."""
     on_discard: Callable[[Iterator[None]], None] | None = None
     """The runner of the steps that free a discarded state. Only a process that freezes its objects needs one."""
-
-
-Surroundings = NodeEnvironment
-"""The name of :class:`NodeEnvironment` in earlier releases."""

@@ -19,6 +19,7 @@ from holdfast.protocol.security.tls import Certificates, watch_certificates
 from holdfast.protocol.text.addresses import split_address
 from holdfast.servers.formation import FormationError
 from holdfast_shard.machine.meta_state.quota_shares import Report
+from holdfast_shard.raft.disk_errors import DiskError
 
 from ..formation import (
     FRESH_FILE,
@@ -31,7 +32,6 @@ from ..formation import (
 )
 from ..machine import META_GROUP
 from ..raft import ReplicaConfig
-from ..raft.disk import DiskError
 from .backups import SnapshotServer
 from .cluster.admission import Admission
 from .cluster.joins import JoinServer
@@ -41,7 +41,7 @@ from .cluster.peers import DOWN_S, Peers
 from .control.controller import Controller
 from .control.eligibility import Eligibility
 from .control.executor import StepExecutor
-from .engine_loop import MARK_AFTER_S, SNAPSHOT_PAUSE_S, SNAPSHOT_STEP_S, TIMER_MIN_S, TURN_S, TURNS_MAX, EngineLoop
+from .engine_loop import EngineLoop
 from .environment import Clocks, NodeEnvironment
 from .keeper import ReplicaKeeper
 from .listener import Listener
@@ -61,10 +61,6 @@ if TYPE_CHECKING:
 
     from .telemetry.metrics import NodeMetrics
 
-__all__ = [
-    "MARK_AFTER_S", "SNAPSHOT_PAUSE_S", "SNAPSHOT_STEP_S", "TIMER_MIN_S", "TURN_S", "TURNS_MAX",
-    "EngineLoop", "CONFIG", "Node", "listening_line",
-]  # fmt: skip
 
 LOG_TAIL_BYTES = 16 << 20
 """The amount of log that each group keeps after compaction. A snapshot is also triggered when the log has grown by this

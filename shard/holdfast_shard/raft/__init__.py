@@ -13,13 +13,13 @@ from .interface import (
     LogDamaged,
     NotLeader,
     Proposal,
-    ReplicaConfig,
     ReplicaHalted,
     Role,
     StateMachine,
     UnsupportedEngine,
 )
 from .replica import Replica
+from .settings import ReplicaConfig
 from .voters import VoterList
 
 __all__ = [

@@ -16,11 +16,12 @@ from typing import TYPE_CHECKING, Final
 
 from .bulk_window import Piece
 from .elections import Elections
-from .interface import ReplicaConfig, StateMachine
+from .interface import StateMachine
 from .loading import LoadJob
 from .member import Member
 from .messages import NeedSnapshot, SnapshotChunk, SnapshotProgress
 from .segments import Tombstone
+from .settings import ReplicaConfig
 from .snapshots import SnapshotDamaged
 from .voters import VoterList
 

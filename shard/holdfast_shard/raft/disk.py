@@ -14,13 +14,8 @@ from typing import Final, Protocol
 
 from holdfast.protocol._durable import sync_whole
 
-from .append_file import AHEAD_BYTES, SLOW_SYNC_LOG_S, SLOW_SYNC_S, RealAppendFile
-from .disk_errors import DirectoryInUse, DiskError, DiskFull, JournalFailed, JournalFull, fail
-
-__all__ = [
-    "AHEAD_BYTES", "LOCK_FILE", "SLOW_SYNC_LOG_S", "SLOW_SYNC_S", "TEMPORARY_SUFFIX", "AppendFile", "DirectoryInUse",
-    "Disk", "DiskError", "DiskFull", "JournalFailed", "JournalFull", "ReadFile", "RealDisk",
-]  # fmt: skip
+from .append_file import RealAppendFile
+from .disk_errors import DirectoryInUse, DiskError, fail
 
 TEMPORARY_SUFFIX: Final = ".tmp"
 """The suffix of temporary files. A crash may leave such files behind, and they are ignored."""

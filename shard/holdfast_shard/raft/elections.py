@@ -14,9 +14,10 @@ from __future__ import annotations
 import random
 from typing import Final
 
-from .interface import ReplicaConfig, Role
+from .interface import Role
 from .member import Member
 from .messages import AskPreVote, PreVote, RequestVote, Resigned, TermNotice, TimeoutNow, Vote
+from .settings import ReplicaConfig
 
 REPLACES: Final = (
     "_SyncObj__raftElectionDeadline",

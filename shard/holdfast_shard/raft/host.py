@@ -13,7 +13,7 @@ import msgspec
 
 from .bulk_window import BulkWindow
 from .compaction import SnapshotJob
-from .interface import Applied, Proposal, ReplicaConfig, ReplicaHalted, StateMachine
+from .interface import Applied, Proposal, ReplicaHalted, StateMachine
 from .links import Link
 from .loading import LoadJob
 from .member import ReplicaHost
@@ -24,14 +24,15 @@ from .messages import (
     Message,
     decode,
 )
-from .replica import REPLACES, Applier, Replica
+from .replica import Replica
+from .settings import ReplicaConfig
 from .snapshot_turn import SnapshotTurn
 
 if TYPE_CHECKING:
-    from .journal import Journal, RecoveredGroup
+    from .journal import Journal
+    from .recovery import RecoveredGroup
     from .snapshots import Snapshot, SnapshotStore
 
-__all__ = ["LEADING_TURN_S", "REPLACES", "TURN_MAX_S", "Applier", "MultiRaftHost", "Replica"]
 
 TURN_MAX_S: Final = 0.1
 """The maximum time that one turn of the loop counts against leases. The cap keeps a stall or a clock jump from expiring

@@ -8,13 +8,6 @@ from typing import Protocol
 
 import msgspec
 
-from .settings import ReplicaConfig
-
-__all__ = [
-    "Applied", "EntryTooLarge", "LogDamaged", "NotLeader", "Proposal", "ReplicaConfig", "ReplicaHalted", "Role",
-    "StateMachine", "UnsupportedEngine",
-]  # fmt: skip
-
 
 class StateMachine(Protocol):
     """A deterministic state machine. Every replica applies the same entries in the same order."""

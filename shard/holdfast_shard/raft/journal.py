@@ -16,8 +16,9 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Final
 
-from .disk import AppendFile, Disk, DiskError, DiskFull, JournalFailed, JournalFull, ReadFile
-from .recovery import JournalDamaged, RecoveredGroup, Recovery, TornTail
+from .disk import AppendFile, Disk, ReadFile
+from .disk_errors import DiskError, DiskFull, JournalFailed, JournalFull
+from .recovery import RecoveredGroup, Recovery, TornTail
 from .segments import (
     CARRIED,
     ENTRY,
@@ -40,8 +41,6 @@ from .segments import (
     place,
     segment_name,
 )
-
-__all__ = ["Journal", "JournalDamaged", "JournalFailed", "JournalFull", "RecoveredGroup", "Tombstone", "TornTail"]
 
 SEGMENT_BYTES: Final = 64 << 20
 SEGMENT_BYTES_MAX: Final = 1 << 30

@@ -16,7 +16,8 @@ from .interface import LogDamaged, ReplicaHalted
 from .voters import VoterList
 
 if TYPE_CHECKING:
-    from .journal import Journal, RecoveredGroup
+    from .journal import Journal
+    from .recovery import RecoveredGroup
 
 REPLACES: Final = (
     "createJournal",

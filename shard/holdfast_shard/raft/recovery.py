@@ -13,7 +13,9 @@ from collections import deque
 from dataclasses import dataclass, field
 from typing import Final
 
-from .disk import AHEAD_BYTES, Disk, DiskError
+from .append_file import AHEAD_BYTES
+from .disk import Disk
+from .disk_errors import DiskError
 from .segments import (
     CARRIED,
     ENTRY,

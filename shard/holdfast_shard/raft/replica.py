@@ -12,7 +12,7 @@ from holdfast.servers.telemetry.histogram import Durations, recent_durations
 from .compaction import Compaction, SnapshotTransfer
 from .elections import Elections
 from .engine import Engine
-from .interface import Applied, EntryTooLarge, NotLeader, Proposal, ReplicaConfig, Role, StateMachine
+from .interface import Applied, EntryTooLarge, NotLeader, Proposal, Role, StateMachine
 from .log import NO_OP, NO_VOTERS, REGULAR, REGULAR_TYPE, Durability, Log
 from .member import Member, ReplicaHost
 from .messages import (
@@ -33,10 +33,12 @@ from .messages import (
 )
 from .reconfiguration import Reconfiguration
 from .replication import Follower, Replication
+from .settings import ReplicaConfig
 from .voters import VoterList
 
 if TYPE_CHECKING:
-    from .journal import Journal, RecoveredGroup
+    from .journal import Journal
+    from .recovery import RecoveredGroup
     from .snapshots import Snapshot, SnapshotStore
 
 REPLACES: Final = ("_SyncObj__applyLogEntries", "_SyncObj__doApplyCommand", "_SyncObj__raftLastApplied")

@@ -23,10 +23,10 @@ from typing import Final
 from .bulk_window import Piece
 from .compaction import SnapshotTransfer
 from .elections import Elections
-from .interface import ReplicaConfig
 from .log import Entry, known_type
 from .member import Member
 from .messages import Ack, Append, Count, NeedSnapshot, Reject
+from .settings import ReplicaConfig
 
 REPLACES: Final = (
     "_SyncObj__sendAppendEntries",

@@ -12,7 +12,8 @@ import zlib
 from collections.abc import Iterator
 from typing import Final
 
-from .disk import TEMPORARY_SUFFIX, AppendFile, Disk, DiskError, ReadFile
+from .disk import TEMPORARY_SUFFIX, AppendFile, Disk, ReadFile
+from .disk_errors import DiskError
 from .segments import Tombstone
 from .voters import VoterList
 

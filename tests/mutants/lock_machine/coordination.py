@@ -7,7 +7,6 @@ from typing import Any
 import pytest
 
 from holdfast.protocol.frames import Answers, MarkKind, Stamped
-from holdfast_shard.machine import snapshot
 from holdfast_shard.machine.handlers import marks
 from holdfast_shard.machine.handlers.backlog import Backlog
 from holdfast_shard.machine.handlers.claims import Claims
@@ -16,6 +15,7 @@ from holdfast_shard.machine.handlers.leases import Leases
 from holdfast_shard.machine.handlers.marks import Marks
 from holdfast_shard.machine.snapshots import reader as snapshot_reader
 from holdfast_shard.machine.snapshots import writer as snapshot_writer
+from holdfast_shard.machine.snapshots.format import GlobalsRow
 from holdfast_shard.machine.table import tree
 from holdfast_shard.machine.table.account import Account
 from holdfast_shard.machine.table.lock_table import LockTable
@@ -176,7 +176,7 @@ def cancelled_folder_blocks(monkeypatch: pytest.MonkeyPatch) -> None:
 def order_begins_anew_after_a_restore(monkeypatch: pytest.MonkeyPatch) -> None:
     real = snapshot_reader._Import._globals
 
-    def read_globals(self: snapshot_reader._Import, row: snapshot.GlobalsRow) -> None:
+    def read_globals(self: snapshot_reader._Import, row: GlobalsRow) -> None:
         for tenant in row.tenants:
             tenant.last_order = 0
         real(self, row)

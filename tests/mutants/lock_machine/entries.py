@@ -11,9 +11,9 @@ from holdfast_shard.machine.base import BaseMachine, Entry, parse_entry
 from holdfast_shard.machine.handlers import dispatch
 from holdfast_shard.machine.handlers.expiry import Expiry
 from holdfast_shard.machine.handlers.release import Release
-from holdfast_shard.machine.snapshot import Export
 from holdfast_shard.machine.snapshots import reader as snapshot_reader
 from holdfast_shard.machine.snapshots import writer as snapshot_writer
+from holdfast_shard.machine.snapshots.writer import Export
 from holdfast_shard.machine.table.lock_table import LockTable
 from holdfast_shard.machine.table.rows import (
     Answer,

@@ -9,8 +9,8 @@ import pytest
 
 from holdfast.core.call import Call
 from holdfast.core.delegated import DelegatedHold
+from holdfast.core.grant import State
 from holdfast.core.lease import HELD_QUERIED_MAX
-from holdfast.core.lock import State
 from holdfast.core.saved import SavedClient, SavedHold
 from holdfast.errors import LockTimeout
 from holdfast.protocol.frames import Event, EventKind, Kind, Reason, Status, encode

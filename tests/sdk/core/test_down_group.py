@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from holdfast.core.call import Call
+from holdfast.core.grant import State
 from holdfast.core.lease import BACKGROUND_PAUSE_MS_MAX
-from holdfast.core.lock import State
 from holdfast.protocol.errors import Code
 from holdfast.protocol.frames import Kind
 from holdfast.protocol.messages import Refusal

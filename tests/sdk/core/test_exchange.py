@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from holdfast.core.call import Call
-from holdfast.core.lock import State
+from holdfast.core.grant import State
 from holdfast.errors import (
     ClientClosed,
     InvalidArgument,

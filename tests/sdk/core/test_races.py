@@ -8,7 +8,7 @@ import msgspec
 import pytest
 
 from holdfast.core.call import Call
-from holdfast.core.lock import State
+from holdfast.core.grant import State
 from holdfast.errors import ClientClosed, LockLost, OutcomeUnknown, SessionLost, Unavailable
 from holdfast.protocol.errors import Code
 from holdfast.protocol.frames import EventKind, Kind, Reason

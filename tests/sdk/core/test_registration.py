@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from holdfast.core.lock import State
+from holdfast.core.grant import State
 from holdfast.protocol.frames import REGISTRATION, Kind, decode_batch
 from holdfast.protocol.levels import HARDENED, NEWEST
 from holdfast.protocol.limits import CLIENT_IDLE_MS

@@ -7,7 +7,8 @@ from random import Random
 
 import pytest
 
-from holdfast.core.lock import TICKET_GRACE_MS, State
+from holdfast.core.grant import State
+from holdfast.core.lock import TICKET_GRACE_MS
 from holdfast.protocol.errors import Code
 from holdfast.protocol.frames import Event
 from holdfast.protocol.limits import CLIENT_IDLE_MS

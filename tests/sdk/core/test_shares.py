@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from holdfast.core.lock import State
+from holdfast.core.grant import State
 from holdfast.core.refusals import SHARE_PAUSES_MS, refusal
 from holdfast.errors import QuotaExceeded
 from holdfast.protocol.frames import Kind, QuotaShare, Status

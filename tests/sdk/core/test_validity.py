@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from holdfast.core.call import Call
+from holdfast.core.grant import State
 from holdfast.core.lease import RENEWALS_TOGETHER, renewed_together
-from holdfast.core.lock import State
 from holdfast.core.runtime import GRAIN_MS
 from holdfast.errors import LockLost
 from holdfast.protocol.errors import Code

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from holdfast.core.claim import ClaimHold
-from holdfast.core.lock import State
+from holdfast.core.grant import State
 from holdfast.errors import (
     LockTimeout,
     Unavailable,

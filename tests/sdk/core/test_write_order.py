@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from holdfast.core.call import Call, CoordinatingCall
-from holdfast.core.lock import State
+from holdfast.core.grant import State
 from holdfast.errors import OutcomeUnknown, Unavailable
 from holdfast.protocol.errors import Code
 from holdfast.protocol.frames import REFUSABLE, Kind, MarkKind, Options, Status

@@ -28,7 +28,7 @@ from holdfast_shard.formation import (
     unpack_slots,
 )
 from holdfast_shard.machine import META_GROUP, Control, LockMachine, MetaMachine, build_entry
-from holdfast_shard.raft.disk import DiskFull
+from holdfast_shard.raft.disk_errors import DiskFull
 from tests.shard.machine import invariants
 from tests.shard.machine.driver import PLENTY, Client, Cluster, Op, frame, section
 from tests.shard.machine.key_driver import create, delete, found, state, update

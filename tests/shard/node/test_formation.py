@@ -35,7 +35,8 @@ from holdfast_shard.formation import (
     write_directory,
     write_formation,
 )
-from holdfast_shard.raft.disk import Disk, DiskFull, RealDisk
+from holdfast_shard.raft.disk import Disk, RealDisk
+from holdfast_shard.raft.disk_errors import DiskFull
 from holdfast_shard.replacement import replace_node
 
 ADDRESSES = ["127.0.0.1:7101", "127.0.0.1:7102", "127.0.0.1:7103"]

@@ -24,7 +24,8 @@ from holdfast_shard.formation import (
     write_directory,
 )
 from holdfast_shard.node.cluster.members import MEMBERS_FILE, read_members, write_members
-from holdfast_shard.raft.disk import DirectoryInUse, RealDisk
+from holdfast_shard.raft.disk import RealDisk
+from holdfast_shard.raft.disk_errors import DirectoryInUse
 from holdfast_shard.raft.journal import Journal
 from holdfast_shard.replacement import replace_node
 

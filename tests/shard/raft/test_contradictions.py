@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from holdfast_shard.raft.disk import DiskError
+from holdfast_shard.raft.disk_errors import DiskError
 from holdfast_shard.raft.recovery import JournalDamaged, Recovery
 from holdfast_shard.raft.segments import (
     ENTRY,

@@ -11,7 +11,8 @@ from random import Random
 import pytest
 
 from holdfast.protocol import _durable
-from holdfast_shard.raft.disk import LOCK_FILE, DirectoryInUse, Disk, DiskError, DiskFull, RealDisk
+from holdfast_shard.raft.disk import LOCK_FILE, Disk, RealDisk
+from holdfast_shard.raft.disk_errors import DirectoryInUse, DiskError, DiskFull
 from tests.simulation.disk import SECTOR_BYTES, SimDisk
 
 

@@ -9,7 +9,7 @@ import msgspec
 import pytest
 
 from holdfast_shard.raft import ReplicaHalted
-from holdfast_shard.raft.journal import JournalFailed
+from holdfast_shard.raft.disk_errors import JournalFailed
 from holdfast_shard.raft.messages import (
     Ack,
     Append,

@@ -10,8 +10,9 @@ from pathlib import Path
 import pytest
 
 from holdfast_shard.raft import append_file
-from holdfast_shard.raft.disk import AppendFile, DiskError, DiskFull, RealDisk
-from holdfast_shard.raft.journal import Journal, JournalFailed, JournalFull
+from holdfast_shard.raft.disk import AppendFile, RealDisk
+from holdfast_shard.raft.disk_errors import DiskError, DiskFull, JournalFailed, JournalFull
+from holdfast_shard.raft.journal import Journal
 from tests.simulation.disk import SimDisk
 
 Fail = Callable[[str], None]

@@ -15,9 +15,12 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from holdfast_shard.raft import segments as files
-from holdfast_shard.raft.disk import AHEAD_BYTES, Disk, DiskError, DiskFull, RealDisk
-from holdfast_shard.raft.journal import Journal, JournalDamaged, JournalFailed, JournalFull, RecoveredGroup, Tombstone
-from holdfast_shard.raft.segments import ENTRY, HEADER, UNTOLD, highest_mark
+from holdfast_shard.raft.append_file import AHEAD_BYTES
+from holdfast_shard.raft.disk import Disk, RealDisk
+from holdfast_shard.raft.disk_errors import DiskError, DiskFull, JournalFailed, JournalFull
+from holdfast_shard.raft.journal import Journal
+from holdfast_shard.raft.recovery import JournalDamaged, RecoveredGroup
+from holdfast_shard.raft.segments import ENTRY, HEADER, UNTOLD, Tombstone, highest_mark
 from tests.shard.raft.journal_bugs import BUGS
 from tests.simulation.disk import SimAppendFile, SimDisk
 

@@ -8,7 +8,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from holdfast_shard.raft.disk import Disk, DiskError, DiskFull
+from holdfast_shard.raft.disk import Disk
+from holdfast_shard.raft.disk_errors import DiskError, DiskFull
 from holdfast_shard.raft.snapshots import Snapshot, SnapshotDamaged, SnapshotStore
 from holdfast_shard.raft.voters import VoterList
 from tests.simulation.disk import SimDisk

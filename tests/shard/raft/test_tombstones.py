@@ -6,8 +6,9 @@ from random import Random
 
 import pytest
 
-from holdfast_shard.raft.journal import Journal, RecoveredGroup, Tombstone
-from holdfast_shard.raft.segments import HEADER_BYTES
+from holdfast_shard.raft.journal import Journal
+from holdfast_shard.raft.recovery import RecoveredGroup
+from holdfast_shard.raft.segments import HEADER_BYTES, Tombstone
 from holdfast_shard.raft.snapshots import SnapshotStore
 from tests.simulation.disk import SimDisk
 

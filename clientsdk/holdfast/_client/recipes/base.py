@@ -8,17 +8,16 @@ from typing import Any, Self
 
 from holdfast._client.base_lock import BaseLock, LostCallback
 from holdfast._client.lock import Lock
-from holdfast._steps.base import Recipe, WaitLimit, names_of
+from holdfast._steps.base import Recipe, WaitLimit
 from holdfast._transport.base import Connector
 from holdfast.core.duration import DurationLimit
 from holdfast.core.finish import Finish, Record, Work, unrecorded
-from holdfast.core.lock import HELD, LOST, Hold
+from holdfast.core.grant import HELD, LOST
+from holdfast.core.lock import Hold
 from holdfast.core.runtime import Waiter
 from holdfast.core.trace import TraceContext
 from holdfast.errors import AlreadyHeld, LockLost, NotHeld
 from holdfast.protocol.frames import Options, Reason
-
-__all__ = ["RecipeLock", "RecipeSteps", "WaitLimit", "names_of"]  # Release 0.4.0 defined the last two here.
 
 
 class RecipeSteps(BaseLock[Any], Recipe):

@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 from typing import Final, Self
 
-from holdfast._steps.claims import REMEMBERED_MAX, WITHDRAWAL, Choice, Claiming, History, choice_of, offer, withdraw
+from holdfast._steps.claims import REMEMBERED_MAX, WITHDRAWAL, Choice, Claiming, History
 from holdfast._transport.base import Connector
 from holdfast.core.call import Nobody
 from holdfast.errors import (
@@ -15,8 +15,6 @@ from holdfast.errors import (
 from holdfast.protocol.frames import Options, Reason
 
 from .base import RecipeLock, RecipeSteps
-
-__all__ = ["Choice", "Claim", "ClaimSteps", "History", "choice_of", "offer", "withdraw"]  # as in release 0.4.0
 
 BACKOFF_MS: Final = 100.0
 BACKOFF_MS_MAX: Final = 5000.0

@@ -22,8 +22,6 @@ from .base import RecipeLock, RecipeSteps
 from .resigning import LateResignation, must_wait, note_leader, wait_for_threads
 from .sigterm import exit_on_sigterm
 
-__all__ = ["Election", "Leader", "Leadership", "LeadershipSteps", "Observing", "Terms", "step_down"]
-
 STEP_DOWN_S: Final = 5.0
 """How long a closing client waits for its leaders to leave their blocks. It then waits as long for their threads."""
 

@@ -21,7 +21,8 @@ from holdfast._steps.parallel import Attempt, Parallel, Pending, accepted
 from holdfast._transport.base import Connector
 from holdfast._util.arguments import Seconds, ttl_ms_of
 from holdfast.core.duration import DurationLimit
-from holdfast.core.lock import HELD, LOST, Hold
+from holdfast.core.grant import HELD, LOST
+from holdfast.core.lock import Hold
 from holdfast.core.read_channel import THROTTLE_BACKOFF_MS
 from holdfast.errors import (
     InvalidArgument,

@@ -22,7 +22,8 @@ from holdfast._transport.base import Connector, all_links
 from holdfast._transport.exit_handlers import skip_farewells_if
 from holdfast._util.clock import boottime_ms
 from holdfast._util.working_threads import queued_jobs, working_threads
-from holdfast.core.lock import HELD, Hold
+from holdfast.core.grant import HELD
+from holdfast.core.lock import Hold
 from holdfast.protocol.frames import Reason
 
 POLL_S: Final = 0.05

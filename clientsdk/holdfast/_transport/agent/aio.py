@@ -24,8 +24,8 @@ from holdfast.core.agent_hold import REFRESH_AFTER, AgentHold
 from holdfast.core.agent_keys import KeyFollower
 from holdfast.core.agent_pool import Connection, Step
 from holdfast.core.client import LOOK_MS
+from holdfast.core.grant import HELD, Listener
 from holdfast.core.lease import RENEWALS_PER_TTL
-from holdfast.core.lock import HELD, Listener
 from holdfast.core.runtime import GRAIN_MS, Waiter, fail, settle
 from holdfast.errors import HoldfastError
 from holdfast.protocol.agent import AgentMsg, Lost, Release

@@ -23,7 +23,7 @@ from holdfast._transport.threads import start_thread
 from holdfast._util.fork import after_fork_in_child, before_fork, delaying_forks
 from holdfast.core.call import Call, Nobody
 from holdfast.core.client import ClientCore
-from holdfast.core.lock import LazyRelease
+from holdfast.core.grant import LazyRelease
 from holdfast.errors import HoldfastError
 from holdfast.protocol.frames import BY_HOLDER, Kind
 

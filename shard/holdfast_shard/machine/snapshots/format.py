@@ -15,8 +15,7 @@ import msgspec
 from holdfast.protocol.frames import QuotaShare, Totals, decoder
 from holdfast.protocol.levels import NEWEST
 from holdfast.protocol.usage import Failures
-from holdfast_shard.machine.base import LogPosition, NewerRelease
-from holdfast_shard.machine.records import NEVER_RESTORED, Restored
+from holdfast_shard.machine.records import NEVER_RESTORED, LogPosition, NewerRelease, Restored
 from holdfast_shard.machine.table.rows import (
     Answer,
 )

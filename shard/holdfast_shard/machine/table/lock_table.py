@@ -23,9 +23,7 @@ from holdfast_shard.machine.records import NEVER_RESTORED, Restored
 
 from . import work
 from .account import FOUND_BUSY, LEASE_ENDED, TIMEOUT, WAIT_CANCELLED, WAIT_REFUSED, Account
-from .client_table import CLIENT_BUCKETS, ClientTable, SnapshotObserver, bucket_of
-from .lease_table import CANCELLED, EXPIRED, REFUSED, RELEASED, REMEMBERED_MAX, TIMED_OUT, LeaseTable
-from .row_table import Observer, Table
+from .lease_table import CANCELLED, EXPIRED, REFUSED, RELEASED, TIMED_OUT, LeaseTable
 from .rows import (
     CACHE,
     EXCLUSIVE,
@@ -47,14 +45,6 @@ from .rows import (
     Waiter,
 )
 from .work import PASS_ON, RECALL, Span, Work, widened
-
-__all__ = [
-    "CANCELLED", "CLIENT_BUCKETS", "EXPIRED", "REFUSED", "RELEASED", "REMEMBERED_MAX", "TIMED_OUT",
-    "TOKENS_AHEAD_PER_MS", "ClientTable", "Keeper", "LockTable", "Observer", "Table", "bucket_of",
-]  # fmt: skip
-
-Keeper = SnapshotObserver
-"""The name of ``SnapshotObserver`` in earlier releases."""
 
 TOKENS_AHEAD_PER_MS: Final = 1 << TOKENS_PER_SECOND_BITS >> 11
 """The maximum number of a tenant's fencing tokens that delegated holds may reserve per millisecond. This is half of the

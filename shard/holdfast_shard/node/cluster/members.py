@@ -23,7 +23,8 @@ from holdfast.protocol.security.tls import Certificates, LinkTls
 from holdfast.servers.address_book import VERSION_MAX, AddressBook, Addresses, Reported
 from holdfast_shard.formation import Formation
 from holdfast_shard.machine import META_GROUP
-from holdfast_shard.raft.disk import Disk, DiskError
+from holdfast_shard.raft.disk import Disk
+from holdfast_shard.raft.disk_errors import DiskError
 
 MEMBERS_FILE: Final = "members.json"
 MEMBERS_VERSION: Final = 1

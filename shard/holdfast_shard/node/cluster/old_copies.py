@@ -21,7 +21,8 @@ import msgspec
 from holdfast.protocol.errors import BadMessage, WrongCluster
 from holdfast.protocol.frames import UNREADABLE, decoder, encode
 from holdfast.servers.formation import FormationError
-from holdfast_shard.raft.disk import Disk, DiskError
+from holdfast_shard.raft.disk import Disk
+from holdfast_shard.raft.disk_errors import DiskError
 
 WRITES_FILE: Final = "writes"
 EXCHANGE_S: Final = 60.0

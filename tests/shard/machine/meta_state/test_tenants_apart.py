@@ -16,8 +16,8 @@ from holdfast.protocol.levels import NEWEST, STAMP_MIN
 from holdfast.protocol.limits import AUDIT_ALL_MAX, AUDIT_TAIL_MAX, CHANGES_REMEMBERED_ALL_MAX, CHANGES_REMEMBERED_MAX
 from holdfast.protocol.tenants import KeyRole
 from holdfast_shard.machine import build_entry
-from holdfast_shard.machine.base import Control, NewerRelease
 from holdfast_shard.machine.meta_state.audit import Audit, Retention
+from holdfast_shard.machine.records import Control, NewerRelease
 from tests.shard.machine.meta_driver import OWNER, RULER, Meta, create, new
 
 ACME = new("acme", KeyRole.ADMIN)

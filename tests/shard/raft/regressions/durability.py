@@ -9,7 +9,7 @@ from holdfast_shard.raft import (
     ReplicaHalted,
     Role,
 )
-from holdfast_shard.raft.journal import JournalFailed
+from holdfast_shard.raft.disk_errors import JournalFailed
 from holdfast_shard.raft.log import Durability
 from holdfast_shard.raft.messages import (
     Append,
